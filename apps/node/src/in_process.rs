@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use plinth_api::Target;
 use plinth_foreman::{Ending, Process, ProcessId, Spawner, WorkerOrder};
 use plinth_runtime::{Scope, ScopeGuard};
@@ -72,13 +73,13 @@ impl Running {
     /// Those that run now, in their order.
     #[must_use]
     pub fn services(&self) -> Vec<ServiceRef> {
-        let trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let trees = self.0.lock();
         trees.iter().filter(|(_, task)| task.runs()).map(|(who, _)| who.clone()).collect()
     }
 
     /// Asks a service to stop, as `SIGTERM` does a process. Answers whether it ran.
     pub fn stop(&self, service: &ServiceRef) -> bool {
-        let trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let trees = self.0.lock();
         let task = trees.get(service).filter(|task| task.runs());
         task.map(|task| task.stop.send_replace(true)).is_some()
     }
@@ -86,18 +87,18 @@ impl Running {
     /// Returns true if a service has been asked to stop, and is still running.
     #[must_use]
     pub fn is_stopping(&self, service: &ServiceRef) -> bool {
-        let trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let trees = self.0.lock();
         trees.get(service).is_some_and(|task| task.runs() && *task.stop.borrow())
     }
 
     /// Kills a service, as `kill -9` does a process. Answers whether it ran.
     pub fn kill(&self, service: &ServiceRef) -> bool {
-        let tree = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(service);
+        let tree = self.0.lock().remove(service);
         tree.and_then(|task| task.tree.upgrade()).is_some_and(|tree| cut(&tree))
     }
 
     fn note(&self, service: ServiceRef, tree: &Arc<Tree>, stop: &watch::Sender<bool>) {
-        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trees = self.0.lock();
         trees.insert(service, Handles { tree: Arc::downgrade(tree), stop: stop.clone() });
     }
 }
@@ -105,13 +106,13 @@ impl Running {
 impl Handles {
     fn runs(&self) -> bool {
         let Some(tree) = self.tree.upgrade() else { return false };
-        tree.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+        tree.lock().is_some()
     }
 }
 
 /// Ends the tree of a task. Answers whether it was whole.
 fn cut(tree: &Tree) -> bool {
-    tree.lock().unwrap_or_else(PoisonError::into_inner).take().is_some()
+    tree.lock().take().is_some()
 }
 
 impl InProcess {

@@ -2,10 +2,10 @@
 
 use std::future::ready;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use plinth_api::common::DiskSpace;
 use plinth_service::Context;
 use plinth_telemetry::MetricError;
@@ -45,7 +45,8 @@ fn export_process(context: &Context) -> Result<(), MetricError> {
         if let Some(kib) = plinth_os::anonymous_memory_kib() {
             memory.set((kib << 10).cast_signed());
         }
-        if let (Ok(cpu), Some(time)) = (cpu.lock(), plinth_os::process_cpu_time(pid)) {
+        if let Some(time) = plinth_os::process_cpu_time(pid) {
+            let cpu = cpu.lock();
             cpu.inc_by((time.as_millis() as u64).saturating_sub(cpu.get()));
         }
         ready(()).boxed()

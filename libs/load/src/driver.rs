@@ -1,9 +1,10 @@
 //! Connections that send, each a task.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -29,7 +30,7 @@ struct Shared {
 
 impl Shared {
     fn recorder(&self) -> MutexGuard<'_, Recorder> {
-        self.recorder.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorder.lock()
     }
 
     /// When the next request is due: none once there have been enough.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_runtime::{Runtime, Scope};
 use tokio::time::{Instant, sleep};
 
@@ -115,7 +116,7 @@ impl Import {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     fn claim(&self, batch: u64, end: u64) -> Option<Range<u64>> {

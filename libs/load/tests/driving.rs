@@ -1,8 +1,8 @@
 //! Loads against servers of the test's own.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -10,6 +10,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
+use parking_lot::Mutex;
 use plinth_load::{
     Amount, Import, Load, LoadError, Mix, Operation, Order, Pace, Protocol, drive, start,
 };
@@ -50,12 +51,12 @@ async fn an_import_retries_and_resumes_and_its_values_are_verified() {
             }
             for mutation in body["mutations"].as_array().expect("mutations") {
                 let field = |name| mutation["set"][name].as_str().expect("text").to_owned();
-                rows.lock().expect("not poisoned").insert(field("key"), field("value"));
+                rows.lock().insert(field("key"), field("value"));
             }
             StatusCode::OK
         };
         let read_in_chunks = |State(rows): State<Rows>, Path(key): Path<String>| async move {
-            let mut head = rows.lock().expect("not poisoned")[&key].clone();
+            let mut head = rows.lock()[&key].clone();
             let tail = head.split_off(10);
             Body::from_stream(futures::stream::iter([head, tail].map(std::io::Result::Ok)))
         };
@@ -74,7 +75,7 @@ async fn an_import_retries_and_resumes_and_its_values_are_verified() {
         for count in [350, 3_500] {
             import.write_until(&runtime, &reads, count).await.expect("written");
             assert_eq!(import.written(), count);
-            assert_eq!(rows.lock().expect("not poisoned").len() as u64, count);
+            assert_eq!(rows.lock().len() as u64, count);
             assert_eq!(drive(&runtime, reads.clone()).await.expect("valid").succeeded, 20);
         }
         assert_eq!(import.retries(), BTreeMap::from([("http_503".to_owned(), 1)]));

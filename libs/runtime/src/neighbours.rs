@@ -2,7 +2,9 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// What a service offers its neighbours.
 type Offer = Arc<dyn Any + Send + Sync>;
@@ -21,21 +23,21 @@ impl Neighbours {
     /// Lists a service for as long as the answer is kept.
     #[must_use]
     pub fn list(&self, incarnation: u64, offer: Offer) -> Listed {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(incarnation, offer);
+        self.0.lock().insert(incarnation, offer);
         Listed { neighbours: self.clone(), incarnation }
     }
 
     /// What a service of this process offers; none if it runs in another process or has ended.
     #[must_use]
     pub fn find<T: Send + Sync + 'static>(&self, incarnation: u64) -> Option<Arc<T>> {
-        let offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let offers = self.0.lock();
         Arc::clone(offers.get(&incarnation)?).downcast().ok()
     }
 }
 
 impl Drop for Listed {
     fn drop(&mut self) {
-        let mut offers = self.neighbours.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.neighbours.0.lock();
         offers.remove(&self.incarnation);
     }
 }

@@ -1,10 +1,10 @@
 //! The audit log: who has changed the cluster, and who was refused. Events of the target `plinth_audit`.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use http::{Method, Request, StatusCode, Uri};
+use parking_lot::Mutex;
 use plinth_api::HEADER_FROM;
 use tokio::time::Instant;
 
@@ -100,7 +100,7 @@ impl Audit {
 
     /// Whether a refusal is noted, with how many before it were not.
     fn may_note(&self) -> Option<u32> {
-        let mut refusals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.0.lock();
         if refusals.since.elapsed() >= WINDOW {
             let left_out = refusals.left_out;
             *refusals = Refusals { since: Instant::now(), noted: 1, left_out: 0 };

@@ -1,8 +1,9 @@
 //! How much of users' bodies is held at a time. A body counts until its request has been answered:
 //! what it was parsed into is as large.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_api::ErrorCode;
 
 use crate::{ByteBudget, Failure, HeldBytes, SMALL_BODY};
@@ -38,7 +39,7 @@ impl Share {
         if bytes <= SMALL_BODY {
             return Ok(());
         }
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.held.lock();
         let has = held.as_ref().map_or(0, HeldBytes::bytes);
         let Some(more) = self.budget.0.try_hold(bytes.saturating_sub(has)) else {
             let limit = self.budget.0.bytes();

@@ -1,7 +1,6 @@
 //! The cluster id, shared by a service and its transport.
 
-use std::sync::{PoisonError, RwLock};
-
+use parking_lot::RwLock;
 use plinth_types::ClusterId;
 
 /// The cluster that a service belongs to, once it is known.
@@ -14,10 +13,10 @@ impl ClusterCell {
     }
 
     pub(crate) fn get(&self) -> Option<ClusterId> {
-        *self.0.read().unwrap_or_else(PoisonError::into_inner)
+        *self.0.read()
     }
 
     pub(crate) fn set(&self, cluster: ClusterId) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Some(cluster);
+        *self.0.write() = Some(cluster);
     }
 }

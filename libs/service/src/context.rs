@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 use http::{HeaderMap, header};
+use parking_lot::Mutex;
 use plinth_api::common::{Check, DiskSpace, Info, MonitorLine, Readiness};
 use plinth_api::foreman::CertificateStatus;
 use plinth_runtime::{Runtime, Scope};
@@ -197,12 +198,12 @@ impl Context {
     /// Sets a named check of `/readyz`; the error says why it does not hold. The service is ready
     /// when every check holds.
     pub fn set_check(&self, name: &'static str, result: Result<(), String>) {
-        self.0.checks.lock().unwrap_or_else(PoisonError::into_inner).insert(name, result);
+        self.0.checks.lock().insert(name, result);
     }
 
     /// Sets the result of `/livez`. A supervisor kills what fails it, so an error must be one that only a restart cures.
     pub fn set_liveness(&self, result: Result<(), String>) {
-        *self.0.liveness.lock().unwrap_or_else(PoisonError::into_inner) = result;
+        *self.0.liveness.lock() = result;
     }
 
     /// Returns the result of `/livez`.
@@ -210,22 +211,22 @@ impl Context {
     /// # Errors
     /// The reason why a restart is needed.
     pub fn liveness(&self) -> Result<(), String> {
-        self.0.liveness.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.liveness.lock().clone()
     }
 
     pub(crate) fn remove_check(&self, name: &str) {
-        self.0.checks.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+        self.0.checks.lock().remove(name);
     }
 
     /// Returns the condition of the service's TLS certificate, if it has one.
     #[must_use]
     pub fn certificate(&self) -> Option<CertificateStatus> {
-        self.0.certificate.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.certificate.lock().clone()
     }
 
     /// Records the condition of the service's TLS certificate. A foreman reports it to the coordinators.
     pub fn set_certificate(&self, status: CertificateStatus) {
-        *self.0.certificate.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+        *self.0.certificate.lock() = Some(status);
     }
 
     /// Has `/v1/info` tell the room on the disk of this directory, which may not be there yet.
@@ -263,12 +264,12 @@ impl Context {
         &self,
         update: impl Fn() -> BoxFuture<'static, ()> + Send + Sync + 'static,
     ) {
-        self.0.before_metrics.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(update));
+        self.0.before_metrics.lock().push(Box::new(update));
     }
 
     pub(crate) async fn update_metrics(&self) {
         let updates: Vec<_> = {
-            let callbacks = self.0.before_metrics.lock().unwrap_or_else(PoisonError::into_inner);
+            let callbacks = self.0.before_metrics.lock();
             callbacks.iter().map(|update| update()).collect()
         };
         futures::future::join_all(updates).await;
@@ -337,7 +338,6 @@ impl Context {
             .0
             .checks
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .iter()
             .map(|(name, result)| Check {
                 name: (*name).to_owned(),

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use plinth_runtime::{Runtime, Scope, Stream};
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
@@ -109,10 +110,6 @@ impl Pool {
     pub(crate) fn new(runtime: Runtime, scope: Scope) -> Pool {
         let late_requests = Arc::new(Semaphore::new(LATE_REQUESTS));
         Pool { runtime, scope, idle: Arc::default(), news: Arc::default(), late_requests }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Idle> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a request, and waits for the head of its response.
@@ -212,7 +209,7 @@ impl Pool {
 
     /// Returns true if the machine of `peer` has accepted a connection, and its process has yet to complete the handshake.
     pub(crate) fn awaits_handshake(&self, peer: &str) -> bool {
-        self.lock().handshakes.get(peer).is_some_and(|handshakes| handshakes.accepted > 0)
+        self.idle.lock().handshakes.get(peer).is_some_and(|handshakes| handshakes.accepted > 0)
     }
 
     /// Connects with a handshake that is finished even if its caller gives up: some wait for 50 ms, which a busy machine
@@ -237,7 +234,7 @@ impl Pool {
     async fn shake_hands(&self, peer: &str, is_accepted: &mut bool) -> Result<Connection, String> {
         let handshake = self.runtime.network().begin_connect(peer).await;
         let handshake = handshake.map_err(|e| e.to_string())?;
-        self.lock().handshakes.entry(peer.to_owned()).or_default().accepted += 1;
+        self.idle.lock().handshakes.entry(peer.to_owned()).or_default().accepted += 1;
         *is_accepted = true;
 
         let stream = handshake.await.map_err(|e| e.to_string())?;
@@ -245,7 +242,7 @@ impl Pool {
     }
 
     fn begins_handshake(&self, peer: &str) -> bool {
-        let mut idle = self.lock();
+        let mut idle = self.idle.lock();
         let handshakes = idle.handshakes.entry(peer.to_owned()).or_default();
         let may = handshakes.all < HANDSHAKES;
         handshakes.all += usize::from(may);
@@ -253,7 +250,7 @@ impl Pool {
     }
 
     fn ends_handshake(&self, peer: &str, was_accepted: bool) {
-        let mut idle = self.lock();
+        let mut idle = self.idle.lock();
         if let Some(handshakes) = idle.handshakes.get_mut(peer) {
             handshakes.all -= 1;
             handshakes.accepted -= usize::from(was_accepted);
@@ -287,7 +284,7 @@ impl Pool {
     /// Keeps a connection whose answer has been read to its end.
     pub(crate) fn park(&self, peer: &str, connection: Connection) {
         let now = Instant::now();
-        let mut idle = self.lock();
+        let mut idle = self.idle.lock();
         let kept = idle.peers.entry(peer.to_owned()).or_default();
         if kept.len() < IDLE_PER_PEER {
             kept.push(Parked { connection, since: now });
@@ -304,7 +301,7 @@ impl Pool {
     }
 
     fn take(&self, peer: &str) -> Option<Connection> {
-        let mut idle = self.lock();
+        let mut idle = self.idle.lock();
         let kept = idle.peers.get_mut(peer)?;
         while let Some(parked) = kept.pop() {
             if parked.is_usable() {

@@ -6,10 +6,11 @@ use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::HeaderValue;
+use parking_lot::RwLock;
 use plinth_runtime::{Runtime, read_user_text};
 use ring::hmac;
 use subtle::{Choice, ConstantTimeEq as _};
@@ -171,7 +172,7 @@ impl Secret {
     }
 
     fn held<T>(&self, look: impl FnOnce(&Held) -> T) -> T {
-        look(&self.0.held.read().unwrap_or_else(PoisonError::into_inner))
+        look(&self.0.held.read())
     }
 
     /// Reads the file again, at most once a second. While it is being replaced, what was read before goes on to count.
@@ -181,7 +182,7 @@ impl Secret {
             return;
         }
         let read = read_user_text(path).ok().and_then(|text| Held::parse(&text));
-        let mut held = self.0.held.write().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.0.held.write();
         held.looked = Instant::now();
         if let Some(read) = read.filter(|read| read.texts != held.texts) {
             tracing::info!(path = %path.display(), "the secrets have changed");

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_runtime::Random;
 
 use crate::trace::Trace;
@@ -65,17 +66,13 @@ impl Faults {
     /// How often a point has fired: a test of a fault shows by it that the fault took place.
     #[must_use]
     pub fn fired(&self, point: &str) -> u64 {
-        self.points
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(point)
-            .map_or(0, |point| point.fired)
+        self.points.lock().get(point).map_or(0, |point| point.fired)
     }
 
     /// How often each mark was passed.
     #[must_use]
     pub fn marks(&self) -> BTreeMap<String, u64> {
-        self.marks.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.marks.lock().clone()
     }
 
     /// The points as the processes of one host see them.
@@ -84,17 +81,11 @@ impl Faults {
     }
 
     fn change(&self, name: &str, change: impl FnOnce(&mut Point)) {
-        change(
-            self.points
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .entry(name.to_owned())
-                .or_default(),
-        );
+        change(self.points.lock().entry(name.to_owned()).or_default());
     }
 
     fn fires(&self, host: &str, name: &str) -> bool {
-        let mut points = self.points.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut points = self.points.lock();
         let Some(point) = points.get_mut(name) else {
             return false;
         };
@@ -130,7 +121,7 @@ impl plinth_runtime::Faults for HostFaults {
     }
 
     fn passed(&self, mark: &dyn fmt::Display) {
-        let mut marks = self.faults.marks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut marks = self.faults.marks.lock();
         *marks.entry(mark.to_string()).or_default() += 1;
     }
 }

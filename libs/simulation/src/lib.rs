@@ -20,10 +20,11 @@ mod traffic;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use plinth_runtime::{Random, Runtime};
 use plinth_store::{DiskDelays, SimulatedDisk};
 
@@ -140,7 +141,7 @@ impl Simulation {
     /// fault points go by that name.
     #[must_use]
     pub fn runtime_of(&self, host: &str, process: &str) -> Runtime {
-        let processors = self.processors.lock().unwrap_or_else(PoisonError::into_inner);
+        let processors = self.processors.lock();
         Runtime::new(
             self.random(process),
             Arc::new(HostClock::new(BEGINNING_UNIX_MS, self.clock(host))),
@@ -160,7 +161,7 @@ impl Simulation {
     /// The name of a process in place of `host` gives that process a processor of its own.
     #[must_use]
     pub fn limit_processor(&self, host: &str, cost: MessageCost) -> Processor {
-        let mut processors = self.processors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut processors = self.processors.lock();
         processors.entry(host.to_owned()).or_insert_with(|| Processor::new(cost)).clone()
     }
 
@@ -172,7 +173,7 @@ impl Simulation {
     }
 
     fn clock(&self, host: &str) -> Arc<AtomicI64> {
-        let mut clocks = self.clocks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clocks = self.clocks.lock();
         Arc::clone(clocks.entry(host.to_owned()).or_default())
     }
 
@@ -192,7 +193,7 @@ impl Simulation {
     /// stream changes nothing in another.
     #[must_use]
     pub fn random(&self, name: &str) -> Arc<dyn Random> {
-        let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut streams = self.streams.lock();
         let new =
             || Arc::new(SeededRandom::new(self.seed, name, self.trace.clone())) as Arc<dyn Random>;
         Arc::clone(streams.entry(name.to_owned()).or_insert_with(new))

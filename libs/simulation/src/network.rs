@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use plinth_runtime::{Accept, Faults, Listener, Network, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
@@ -71,12 +72,12 @@ impl SimulatedNetwork {
     }
 
     fn register_listener(&self, address: SocketAddr) {
-        let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listeners = self.listeners.lock();
         listeners.insert(address, Arc::clone(&self.faults));
     }
 
     fn listener_at(&self, address: SocketAddr) -> Option<Arc<dyn Faults>> {
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).get(&address).cloned()
+        self.listeners.lock().get(&address).cloned()
     }
 
     /// The address to bind and, if that is not what was asked for, the one that was: turmoil binds a

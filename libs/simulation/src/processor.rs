@@ -1,7 +1,9 @@
 //! A host's processor as a queue, which every message occupies for a while.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// The processor time of each read from a connection and each write to one.
 #[derive(Clone, Copy, Debug)]
@@ -36,13 +38,13 @@ impl Processor {
 
     /// Begins to charge for messages. They are free until then.
     pub fn start(&self) {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).is_limited = true;
+        self.state.lock().is_limited = true;
     }
 
     /// Returns the total time of the work queued so far.
     #[must_use]
     pub fn used(&self) -> Duration {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).used
+        self.state.lock().used
     }
 
     pub(crate) fn charges_for(&self, port: u16) -> bool {
@@ -54,7 +56,7 @@ impl Processor {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let work = self.cost.per_message * messages + self.cost.per_byte * bytes;
         let now = turmoil::sim_elapsed().unwrap_or_default();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if !state.is_limited {
             return Duration::ZERO;
         }

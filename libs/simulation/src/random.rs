@@ -1,8 +1,8 @@
 //! Random numbers from the seed.
 
 use std::hash::{DefaultHasher, Hasher as _};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use plinth_runtime::Random;
 use rand_chacha::ChaCha12Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
@@ -28,7 +28,7 @@ impl SeededRandom {
 
 impl Random for SeededRandom {
     fn next_u64(&self) -> u64 {
-        let number = self.generator.lock().unwrap_or_else(PoisonError::into_inner).next_u64();
+        let number = self.generator.lock().next_u64();
         self.trace.record(&self.name, "draw", &[&number.to_be_bytes()]);
         number
     }

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_store::{Batch, Change, DiskEvent};
 
 use crate::time;
@@ -58,7 +59,7 @@ impl Trace {
     /// simulation's, or that of the event before where no host is running.
     pub fn record(&self, place: &str, what: &str, parts: &[&[u8]]) {
         let now = time::elapsed();
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         if let Some(now) = now {
             state.now = now;
         }
@@ -98,20 +99,20 @@ impl Trace {
     /// The hash of all events so far.
     #[must_use]
     pub fn hash(&self) -> TraceHash {
-        TraceHash(self.0.lock().unwrap_or_else(PoisonError::into_inner).hasher.finish())
+        TraceHash(self.0.lock().hasher.finish())
     }
 
     /// How many events there were.
     #[must_use]
     pub fn events(&self) -> u64 {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).events
+        self.0.lock().events
     }
 
     /// The last events as text, one a line, with the hash after each: where two runs part is the
     /// first line that differs.
     #[must_use]
     pub fn dump(&self) -> String {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.0.lock();
         state.kept.iter().fold(String::new(), |mut text, line| {
             text.push_str(line);
             text.push('\n');

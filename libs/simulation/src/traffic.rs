@@ -1,7 +1,9 @@
 //! How many requests there were, by method and path.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Requests, counted as they are written to a connection. A clone counts in the same place.
 #[derive(Clone, Debug, Default)]
@@ -14,14 +16,14 @@ impl Traffic {
     /// How many requests of each kind: the method and the first two parts of the path.
     #[must_use]
     pub fn requests(&self) -> BTreeMap<String, u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Bytes were written to a connection. HTTP/1 writes the head of a request at once, and after
     /// everything of the one before. A link writes whole frames.
     pub(crate) fn sent(&self, bytes: &[u8]) {
         let kinds = kind(bytes).into_iter().chain(linked(bytes));
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         kinds.for_each(|kind| *counts.entry(kind).or_default() += 1);
     }
 }

@@ -17,11 +17,12 @@
 mod schedule;
 
 use std::mem::take;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use plinth_store::data_files::FILES;
 use plinth_store::{Batch, Change, StoreError, Table};
 use rocksdb::WriteBatch;
@@ -45,7 +46,7 @@ struct Shared {
 impl Shared {
     /// No holder of the lock can panic halfway through a change.
     fn lock(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     fn is_closed(&self) -> bool {
@@ -212,14 +213,13 @@ fn await_round(
     is_first: bool,
     previous: Option<(Outcome, Instant)>,
 ) -> Option<Scope> {
-    drop(shared.changed.wait_while(shared.lock(), |it| !it.is_unflushed && !it.is_closed));
+    shared.changed.wait_while(&mut shared.lock(), |it| !it.is_unflushed && !it.is_closed);
     let (started, mut writes) = (Instant::now(), shared.lock().writes);
     let mut quiet_since = started;
     loop {
         let is_calm = |it: &mut Pending| !it.is_closed && it.crowded_table().is_none();
-        let waited =
-            shared.changed.wait_timeout_while(shared.lock(), QUIET / engine.speed_up, is_calm);
-        let pending = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let mut pending = shared.lock();
+        shared.changed.wait_while_for(&mut pending, is_calm, QUIET / engine.speed_up);
         if pending.is_closed {
             return None;
         }

@@ -3,7 +3,8 @@
 pub(crate) mod monitor;
 
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// RocksDB's message for each damaged table.
 type Findings = BTreeMap<String, String>;
@@ -34,7 +35,7 @@ pub(crate) struct Damage {
 impl Damage {
     /// No holder of the lock can panic halfway through a change.
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn report(&self, table: String, error: String) {

@@ -6,10 +6,11 @@ use std::io::{self, ErrorKind, IoSliceMut};
 use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::HashMap;
+use parking_lot::Mutex;
 use plinth_store::StoreError;
 use plinth_store::data_files::Extent;
 
@@ -55,20 +56,16 @@ impl DataFiles {
         Ok(DataFiles { directory: directory.to_owned(), open_limit, catalog: Mutex::new(catalog) })
     }
 
-    fn catalog(&self) -> MutexGuard<'_, Catalog> {
-        self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn path(&self, number: u32) -> PathBuf {
         self.directory.join(format!("{number:06}{SUFFIX}"))
     }
 
     pub(crate) fn lengths(&self) -> BTreeMap<u32, u64> {
-        self.catalog().lengths.clone()
+        self.catalog.lock().lengths.clone()
     }
 
     pub(crate) fn appended_bytes(&self) -> u64 {
-        self.catalog().appended_bytes
+        self.catalog.lock().appended_bytes
     }
 
     /// Reads without waiting for the disk.
@@ -135,7 +132,7 @@ impl DataFiles {
     }
 
     fn if_open(&self, number: u32) -> Option<Arc<File>> {
-        self.catalog().open.get(&number).cloned()
+        self.catalog.lock().open.get(&number).cloned()
     }
 
     fn for_reading(&self, number: u32) -> io::Result<Arc<File>> {
@@ -145,7 +142,7 @@ impl DataFiles {
         let file = Arc::new(File::open(self.path(number))?);
 
         // If the file was removed meanwhile, a descriptor would keep its space.
-        let mut catalog = self.catalog();
+        let mut catalog = self.catalog.lock();
         if catalog.lengths.contains_key(&number) && !catalog.open.contains_key(&number) {
             catalog.open.insert(number, Arc::clone(&file));
             catalog.opened.push_back(number);
@@ -171,7 +168,7 @@ impl DataFiles {
     }
 
     fn write_file(&self, number: u32, appends: &[(Extent, &Bytes)]) -> io::Result<File> {
-        let is_new = !self.catalog().lengths.contains_key(&number);
+        let is_new = !self.catalog.lock().lengths.contains_key(&number);
         let file =
             File::options().write(true).create(is_new).truncate(false).open(self.path(number))?;
         if is_new {
@@ -179,7 +176,7 @@ impl DataFiles {
         }
 
         // The length is recorded first, so that the file is listed even if the write fails.
-        let mut catalog = self.catalog();
+        let mut catalog = self.catalog.lock();
         for (extent, _) in appends {
             let length = catalog.lengths.entry(number).or_default();
             *length = extent.end().max(*length);
@@ -209,7 +206,7 @@ impl DataFiles {
             return;
         }
 
-        let mut catalog = self.catalog();
+        let mut catalog = self.catalog.lock();
         catalog.lengths.remove(&number);
         catalog.opened.retain(|opened| *opened != number);
         let descriptor = catalog.open.remove(&number);

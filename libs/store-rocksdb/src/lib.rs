@@ -33,11 +33,12 @@ mod writer;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use plinth_journal::{Options, SystemFiles};
 use plinth_store::{DirectoryLock, Disk, JournalStore, OpenedJournal, Store, StoreError, Table};
 
@@ -85,7 +86,7 @@ impl Disk for RocksDisk {
 
     fn write_file(&self, path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
         // The guard holds no data, so there is nothing that a panic could have left half done.
-        let _one_at_a_time = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.replacing.lock();
         files::replace(path, bytes)
     }
 
@@ -121,7 +122,7 @@ impl Disk for RocksDisk {
         let (tuning, refused) = (Arc::clone(&self.tuning), Arc::clone(&self.refused));
         blocking(directory, tables, move |directory, tables| {
             let (store, lost) = RocksStore::open(&tuning, directory, tables)?;
-            let mut refused = refused.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut refused = refused.lock();
             match lost {
                 Some(detail) if refused.insert(directory.to_path_buf()) => {
                     Err(StoreError::Corrupt { path: directory.display().to_string(), detail })

@@ -23,10 +23,10 @@ mod tests;
 use std::hash::BuildHasher as _;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 use foldhash::quality::RandomState;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use plinth_store::{Batch, Change, Direction, ScanLimit, Scanned, StoreError, Table};
 
 pub(crate) use self::pages::Bounds;
@@ -88,7 +88,7 @@ pub(crate) struct RangeCache {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Returns the first key after a key.
@@ -123,11 +123,7 @@ impl RangeCache {
     }
 
     fn pages(&self) -> RwLockReadGuard<'_, Pages> {
-        self.pages.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn pages_mut(&self) -> RwLockWriteGuard<'_, Pages> {
-        self.pages.write().unwrap_or_else(PoisonError::into_inner)
+        self.pages.read()
     }
 
     pub(crate) fn capacity(&self) -> usize {
@@ -149,7 +145,7 @@ impl RangeCache {
     fn trim(&self) {
         let capacity = self.capacity();
         while self.pages().bytes() > capacity {
-            self.pages_mut().evict();
+            self.pages.write().evict();
         }
         let bytes = self.pages().bytes();
         lock(&self.share).set_used(bytes);
@@ -251,7 +247,7 @@ impl RangeCache {
         // Room is made first, or the new pages would be the likeliest victims.
         self.trim();
         // A write that begins after the next test waits for the lock, and then finds the new pages.
-        let mut pages = self.pages_mut();
+        let mut pages = self.pages.write();
         if !self.is_current(ticket) {
             return false;
         }
@@ -303,7 +299,7 @@ impl RangeCache {
         if self.pages().bytes() + bytes <= capacity - capacity / 8 {
             return false;
         }
-        self.pages_mut().remove_if_few((first, &successor(last)), BULK_PAGES)
+        self.pages.write().remove_if_few((first, &successor(last)), BULK_PAGES)
     }
 
     /// Applies ascending changes: together where many fall into one page, and otherwise one by one.
@@ -331,7 +327,7 @@ impl RangeCache {
         }
 
         let edits = run.iter().take(MAX_MERGED_CHANGES).map_while(|change| cacheable_edit(change));
-        self.pages_mut().merge(first, edits, number)
+        self.pages.write().merge(first, edits, number)
     }
 
     /// Removes the pages that show a change.
@@ -345,7 +341,7 @@ impl RangeCache {
 
     /// Removes a few pages of a range, so that readers do not wait for all. Returns true if none is left.
     fn remove_some(&self, range: Bounds<'_>, overlap: Overlap) -> bool {
-        self.pages_mut().remove_within(range, overlap, PAGES_PER_LOCK) < PAGES_PER_LOCK
+        self.pages.write().remove_within(range, overlap, PAGES_PER_LOCK) < PAGES_PER_LOCK
     }
 
     fn apply(&self, change: &Change, number: u64) {
@@ -355,11 +351,11 @@ impl RangeCache {
             Change::DeleteRange(_, from, to) if from >= to => None,
             Change::DeleteRange(_, from, to) => {
                 while !self.remove_some((from, Some(to)), Overlap::Whole) {}
-                return self.pages_mut().replace((from, Some(to)), &[], number);
+                return self.pages.write().replace((from, Some(to)), &[], number);
             }
         };
         if let Some(repair) = repair {
-            self.pages_mut().repair(&repair);
+            self.pages.write().repair(&repair);
         }
     }
 }

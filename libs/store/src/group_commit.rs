@@ -4,11 +4,12 @@
 
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::{Batch, Change, Durability, StoreError};
@@ -55,7 +56,7 @@ struct Shared {
 impl Shared {
     /// Nothing that holds the queue can panic half-way through a change of it.
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     fn is_idle(&self) -> bool {
@@ -65,8 +66,8 @@ impl Shared {
     /// Waits for the next group. Returns `None` once the queue is closed and empty.
     fn next_group(&self) -> Option<Vec<Job>> {
         let is_quiet = |queue: &mut Queue| queue.jobs.is_empty() && !queue.closed;
-        let queue = self.changed.wait_while(self.lock(), is_quiet);
-        let mut queue = queue.unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.lock();
+        self.changed.wait_while(&mut queue, is_quiet);
         if queue.jobs.is_empty() {
             return None;
         }

@@ -24,12 +24,13 @@ mod tests;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use plinth_runtime::Random;
 
 use crate::{Batch, DirectoryLock, Disk, Durability, OpenedJournal, Store, StoreError, Table};
@@ -372,7 +373,7 @@ struct SharedDiskState(Arc<Mutex<DiskState>>);
 impl SharedDiskState {
     /// A test that panicked while it held the disk has failed already; others may still look at it.
     fn lock(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

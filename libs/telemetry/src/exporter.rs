@@ -147,10 +147,10 @@ fn http_client(trust: Trust<'static>) -> Result<reqwest::blocking::Client, InitE
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
     use std::task::{Context, Poll, Waker};
 
     use opentelemetry_sdk::error::OTelSdkError;
+    use parking_lot::Mutex;
     use tracing::{Event, Level, Subscriber};
     use tracing_subscriber::layer::SubscriberExt;
     use tracing_subscriber::{Layer, Registry};
@@ -163,7 +163,7 @@ mod tests {
 
     impl SdkSpanExporter for Scripted {
         async fn export(&self, _batch: Vec<SpanData>) -> OTelSdkResult {
-            if self.0.lock().unwrap().pop().unwrap() {
+            if self.0.lock().pop().unwrap() {
                 Ok(())
             } else {
                 Err(OTelSdkError::InternalFailure("refused".to_owned()))
@@ -175,7 +175,7 @@ mod tests {
 
     impl<S: Subscriber> Layer<S> for Levels {
         fn on_event(&self, event: &Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
-            self.0.lock().unwrap().push(*event.metadata().level());
+            self.0.lock().push(*event.metadata().level());
         }
     }
 
@@ -198,6 +198,6 @@ mod tests {
             })
         });
         assert_eq!(failing, [false, true, true, true, false, false]);
-        assert_eq!(*levels.lock().unwrap(), [Level::WARN, Level::INFO]);
+        assert_eq!(*levels.lock(), [Level::WARN, Level::INFO]);
     }
 }

@@ -10,8 +10,9 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// The environment variable that names the file that a process' output goes to.
@@ -38,7 +39,7 @@ impl Output {
 
     fn wrote(&self, bytes: usize) {
         let Some(path) = &self.0.file else { return };
-        let mut left = self.0.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.0.left.lock();
         *left = left.saturating_sub(u64::try_from(bytes).unwrap_or(u64::MAX));
         if *left == 0 {
             // What can't be done now, as on a full disk, is tried again a while later.

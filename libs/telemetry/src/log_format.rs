@@ -151,10 +151,11 @@ impl Visit for JsonVisitor {
 #[cfg(test)]
 mod tests {
     use std::io::{self, Write};
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use opentelemetry::trace::TracerProvider;
     use opentelemetry_sdk::trace::SdkTracerProvider;
+    use parking_lot::Mutex;
     use tracing_subscriber::Layer;
     use tracing_subscriber::fmt::format::JsonFields;
     use tracing_subscriber::layer::SubscriberExt;
@@ -166,7 +167,7 @@ mod tests {
 
     impl Write for Buffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
+            self.0.lock().write(bytes)
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -186,7 +187,7 @@ mod tests {
         let subscriber =
             tracing_subscriber::Registry::default().with(vec![traces.boxed(), logs.boxed()]);
         tracing::subscriber::with_default(subscriber, act);
-        let bytes = buffer.0.lock().unwrap();
+        let bytes = buffer.0.lock();
         std::str::from_utf8(&bytes)
             .unwrap()
             .lines()
@@ -234,7 +235,7 @@ mod tests {
             span.in_scope(|| tracing::warn!(shown = %TEXT, quoted = TEXT, "{TEXT}"));
         });
 
-        let log = String::from_utf8(buffer.0.lock().unwrap().clone()).unwrap();
+        let log = String::from_utf8(buffer.0.lock().clone()).unwrap();
         let [text, json] = log.lines().collect::<Vec<_>>()[..] else { panic!("{log:?}") };
         assert!(!text.contains(crate::is_control) && !json.contains(crate::is_control), "{log:?}");
         assert_eq!(text.matches("\\u202ez").count(), 4, "{text}");

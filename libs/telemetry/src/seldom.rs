@@ -4,9 +4,9 @@
 //! Plinth's own events are all written. They are said once where they begin.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::callsite::Identifier;
 use tracing::{Event, Metadata};
@@ -35,7 +35,7 @@ impl Seldom {
     }
 
     fn lets_through(&self, event: Identifier, now: Instant) -> bool {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         let (since, count) = seen.entry(event).or_insert((now, 0));
         if now.saturating_duration_since(*since) >= PERIOD {
             (*since, *count) = (now, 0);
@@ -70,7 +70,7 @@ mod tests {
 
     impl io::Write for Lines {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
+            self.0.lock().write(bytes)
         }
 
         fn flush(&mut self) -> io::Result<()> {
@@ -91,7 +91,7 @@ mod tests {
                     tracing::warn!(target: "plinth_audit", "a change");
                 }
             });
-            let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+            let text = String::from_utf8(lines.0.lock().clone()).unwrap();
             assert_eq!(text.matches("it does not answer").count(), of_a_library, "{directives}");
             assert_eq!(text.matches("a change").count(), 10);
         }

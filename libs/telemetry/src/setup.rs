@@ -1,7 +1,6 @@
 //! Setting a process up, and letting go of it within a bound.
 
 use std::io::IsTerminal;
-use std::sync::Mutex;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -9,6 +8,7 @@ use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SdkTracerProvider;
+use parking_lot::Mutex;
 use plinth_types::{ClusterId, NodeId, ServiceRef};
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Metadata};
@@ -199,7 +199,7 @@ static INITIALISED: Mutex<bool> = Mutex::new(false);
 /// [`InitError::AlreadyInitialised`] from the second call on; the others if an option is invalid,
 /// after which a call with better ones may follow.
 pub fn init(options: Options) -> Result<Telemetry, InitError> {
-    let mut initialised = INITIALISED.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut initialised = INITIALISED.lock();
     if *initialised {
         return Err(InitError::AlreadyInitialised);
     }

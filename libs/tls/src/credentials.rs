@@ -4,9 +4,10 @@
 //! the moment between writing a new key and writing its certificate.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::time::Instant;
@@ -114,7 +115,7 @@ impl Credentials {
 
     /// Reads the directory now, without waiting for the next periodic read.
     pub fn reload(&self) {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).reload(&self.directory);
+        self.state.lock().reload(&self.directory);
     }
 
     pub(crate) fn configs(&self) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
@@ -127,7 +128,7 @@ impl Credentials {
     }
 
     fn current(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.read_at.elapsed() >= RELOAD_INTERVAL {
             state.reload(&self.directory);
         }

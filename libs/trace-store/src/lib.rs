@@ -16,7 +16,7 @@ mod ui;
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -31,6 +31,7 @@ use flate2::read::MultiGzDecoder;
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTracePartialSuccess, ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
+use parking_lot::{Mutex, MutexGuard};
 use plinth_runtime::{Listener, Runtime, Scope, ScopeGuard, Stream, TaskFailure};
 use plinth_service::refuse_foreign_page;
 use prost::Message;
@@ -149,7 +150,7 @@ async fn check_host(State(bind): State<Arc<str>>, request: Request, next: Next) 
 
 fn lock(store: &Shared) -> MutexGuard<'_, Store> {
     // Each change is complete or has not begun, so what a panic left behind can be used.
-    store.lock().unwrap_or_else(PoisonError::into_inner)
+    store.lock()
 }
 
 async fn export(State(store): State<Shared>, headers: HeaderMap, body: Bytes) -> Response {

@@ -14,9 +14,9 @@
 //! commit, so a reservation that is lost, late or expired costs only a retry.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::ErrorCode;
 use plinth_api::contention::{RESERVED_RANGES, ReserveRequest, reservation_id};
 use plinth_service::Failure;
@@ -75,7 +75,7 @@ pub(crate) struct InFlight<'a> {
 
 impl Reservations {
     fn lock(&self) -> MutexGuard<'_, Queue> {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
         if !queue.reservations.is_empty() {
             let now = Instant::now();
             queue.end_reservations(now, |reservation| reservation.expires <= now);
@@ -270,7 +270,7 @@ fn overlaps(keys: &RangeSet, ranges: &[KeyRange]) -> bool {
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        let mut queue = self.reservations.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.reservations.queue.lock();
         queue.undelayed.remove(&self.number);
         if let Some((_, bytes)) = queue.delayed.remove(&self.number) {
             queue.delayed_bytes -= bytes;

@@ -1,10 +1,11 @@
 //! The commit proxy alone, its peers played over HTTP.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use parking_lot::Mutex;
 use plinth_api::commit_proxy::{
     ASSIGN, Assignment, COMMIT, CommitRequest, Committed, LogPeer, OPEN, Opening, Peer,
     READ_VERSION, ReadVersionRequest, ResolverPeer,
@@ -64,7 +65,7 @@ struct Story {
 
 impl Played {
     fn story<T>(&self, tell: impl FnOnce(&mut Story) -> T) -> T {
-        tell(&mut self.0.lock().unwrap())
+        tell(&mut self.0.lock())
     }
 
     /// Never returns from the step that is not answered.

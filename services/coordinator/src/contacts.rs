@@ -2,8 +2,9 @@
 //! configurations. A cluster file is where to begin, and not who there is.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_api::foreman::AnnounceResponse;
 use plinth_system_config::Recorded;
 use plinth_types::ServiceRef;
@@ -29,13 +30,9 @@ impl Contacts {
         contacts
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<ServiceRef, Vec<String>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A coordinator may answer there. What was known before is likelier.
     pub(crate) fn learn(&self, service: &ServiceRef, address: &str) {
-        let mut all = self.all();
+        let mut all = self.0.lock();
         let known = all.entry(service.clone()).or_default();
         if !address.is_empty() && !known.iter().any(|known| known == address) {
             known.truncate(KEPT - 1);
@@ -61,7 +58,7 @@ impl Contacts {
 
     /// A coordinator has answered there.
     pub(crate) fn found(&self, service: &ServiceRef, address: &str) {
-        let mut all = self.all();
+        let mut all = self.0.lock();
         let known = all.entry(service.clone()).or_default();
         known.retain(|known| known != address);
         known.insert(0, address.to_owned());
@@ -70,7 +67,7 @@ impl Contacts {
 
     /// A coordinator has not answered there.
     pub(crate) fn lost(&self, service: &ServiceRef, address: &str) {
-        let mut all = self.all();
+        let mut all = self.0.lock();
         let known = all.entry(service.clone()).or_default();
         if let Some(at) = known.iter().position(|known| known == address) {
             let address = known.remove(at);
@@ -81,13 +78,13 @@ impl Contacts {
     /// Where a coordinator may answer.
     #[must_use]
     pub(crate) fn of(&self, service: Option<&ServiceRef>) -> Vec<String> {
-        service.and_then(|service| self.all().get(service).cloned()).unwrap_or_default()
+        service.and_then(|service| self.0.lock().get(service).cloned()).unwrap_or_default()
     }
 
     /// Everybody that was heard of.
     #[must_use]
     pub(crate) fn everybody(&self) -> BTreeMap<ServiceRef, Vec<String>> {
-        self.all().clone()
+        self.0.lock().clone()
     }
 }
 

@@ -15,11 +15,12 @@ mod holders;
 mod reports;
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use plinth_api::common::INFO;
 use plinth_api::config_change::ReportedNodes;
 use plinth_api::coordinator::{ProcessRow, REPORT};
@@ -65,13 +66,9 @@ impl Registry {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a read-only view of the reports. No report is stored until the view is dropped.
     pub(crate) fn reports(&self) -> impl Deref<Target = Reports> {
-        self.lock()
+        self.reports.lock()
     }
 
     /// Completes when a node's report differs from its previous one. Expiry does not count as a change.
@@ -84,7 +81,7 @@ impl Registry {
         const EXPIRY_POLL: Duration = Duration::from_millis(250);
         loop {
             let changed = self.changed();
-            if self.lock().nodes(Instant::now()).ne(known) {
+            if self.reports.lock().nodes(Instant::now()).ne(known) {
                 return;
             }
             let _ = timeout(EXPIRY_POLL, changed).await;
@@ -93,12 +90,12 @@ impl Registry {
 
     /// Returns the unexpired reports, ordered by node.
     pub(crate) fn nodes(&self) -> Vec<NodeReport> {
-        self.lock().nodes(Instant::now()).cloned().collect()
+        self.reports.lock().nodes(Instant::now()).cloned().collect()
     }
 
     /// Summarizes the reports for the validation of a configuration change.
     pub(crate) fn summary(&self) -> ReportedNodes {
-        self.lock().nodes(Instant::now()).collect()
+        self.reports.lock().nodes(Instant::now()).collect()
     }
 
     /// Lists the running processes, each with the role that `role` gives it.
@@ -107,11 +104,11 @@ impl Registry {
         role: &dyn Fn(&ServiceRef, &Pid) -> &'static str,
     ) -> Vec<ProcessRow> {
         let scheme = self.env.context.runtime().network().scheme();
-        self.lock().processes(Instant::now(), scheme, role)
+        self.reports.lock().processes(Instant::now(), scheme, role)
     }
 
     pub(crate) fn certificate_problems(&self) -> Vec<String> {
-        self.lock().certificate_problems(Instant::now())
+        self.reports.lock().certificate_problems(Instant::now())
     }
 
     /// Returns true if this process has ever seen an appointed director running.
@@ -126,13 +123,13 @@ impl Registry {
 
     /// Returns true if every running node has had the time to report.
     pub(crate) fn has_listened(&self) -> bool {
-        self.lock().has_listened(Instant::now())
+        self.reports.lock().has_listened(Instant::now())
     }
 
     /// Returns true if every node of the recorded layout has reported, and at least one node has.
     pub(crate) fn has_all_of_layout(&self) -> bool {
         let state = self.consensus.active().map(|group| group.state());
-        let (reports, now) = (self.lock(), Instant::now());
+        let (reports, now) = (self.reports.lock(), Instant::now());
         // A coordinator without a state, for example after the loss of its disk, does not know whom to expect.
         let has_all = state.is_some_and(|state| {
             let mut services = state.recorded.iter().flat_map(|it| it.config.layout.services());
@@ -155,7 +152,9 @@ impl Registry {
             Ok(Registration::Undecided) => return Ok(Registration::Undecided),
             Err(failure) => {
                 // A copy is accepted while its workers start. It must not stay a rival to the original's next foreman.
-                if failure.0.code == ErrorCode::DuplicateName && self.lock().withdraw(report) {
+                if failure.0.code == ErrorCode::DuplicateName
+                    && self.reports.lock().withdraw(report)
+                {
                     self.changed.notify_waiters();
                 }
                 return Err(failure);
@@ -169,7 +168,7 @@ impl Registry {
             self.note_director();
         }
 
-        let is_new = self.lock().report(Instant::now(), report.clone());
+        let is_new = self.reports.lock().report(Instant::now(), report.clone());
         if is_new {
             self.changed.notify_waiters();
         }
@@ -185,7 +184,7 @@ impl Registry {
         report: &NodeReport,
         forwarded: bool,
     ) -> Result<Registration, Failure> {
-        let rival = self.lock().rival(Instant::now(), report).cloned();
+        let rival = self.reports.lock().rival(Instant::now(), report).cloned();
         let Some((role, holder)) = self.living_holder(report, rival.as_ref()).await else {
             return Ok(Registration::Accepted);
         };
@@ -221,7 +220,7 @@ impl Registry {
     ) -> Option<(String, Pid)> {
         let mut holders =
             Vec::from_iter(rival.map(|it| ("foreman".to_owned(), it.foreman.clone())));
-        let displaced = self.lock().displaced_by(report);
+        let displaced = self.reports.lock().displaced_by(report);
         holders.extend(displaced.into_iter().map(|(service, pid)| (service.name.to_string(), pid)));
 
         // The old address of a moved node may be silent. Two timeouts in a row would outlast the foreman's request.
@@ -238,7 +237,7 @@ impl Registry {
     /// `role` describes `holder`, the process that has the name.
     fn refuse(&self, report: &NodeReport, role: &str, holder: &Pid) -> Failure {
         let name = &report.node;
-        if self.lock().refuse(report) {
+        if self.reports.lock().refuse(report) {
             tracing::warn!(node = %name, %holder, second = %report.foreman, "a second foreman claims the node's name, and is refused");
             self.env.context.runtime().mark("coordinator.refused_second_foreman");
         }

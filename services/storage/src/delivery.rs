@@ -3,9 +3,10 @@
 //! A link stops running its calls while its peer does not read. Their results would then keep the response memory that
 //! all readers share, until the link times out. A large result is therefore dropped unless its route takes it promptly.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_runtime::Scope;
 use tokio::time::sleep;
 
@@ -45,7 +46,7 @@ impl Delivery {
 }
 
 fn take(slot: &Mutex<Option<Found>>) -> Option<Found> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner).take()
+    slot.lock().take()
 }
 
 #[cfg(test)]

@@ -27,12 +27,13 @@ pub mod garbage;
 mod writer;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use foldhash::HashSet;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_store::data_files::Extent;
 use plinth_store::{
     Batch, Change, Direction, Durability, Reader, Rows, ScanLimit, Scanned, Store, StoreError,
@@ -256,7 +257,7 @@ impl ValueStore {
     }
 
     fn rewritten(&self) -> MutexGuard<'_, Option<HashSet<Bytes>>> {
-        self.rewritten.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rewritten.lock()
     }
 
     /// Runs a read of garbage, deletes its values, and returns the version of the queue's next row. `read` must not begin
@@ -299,7 +300,7 @@ impl ValueStore {
     }
 
     fn moving(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
-        self.moving.lock().unwrap_or_else(PoisonError::into_inner)
+        self.moving.lock()
     }
 
     /// Waits for the writes that have begun, even on a full disk.

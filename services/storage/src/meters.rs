@@ -1,9 +1,10 @@
 //! What a storage shows at `/metrics`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use plinth_api::storage::HoldUsage;
 use plinth_service::Context;
 use plinth_store::EngineCounters;
@@ -179,7 +180,7 @@ pub(crate) fn export_engine(context: &Context, store: &Arc<ValueStore>) {
     let store = Arc::downgrade(store);
     context.before_metrics(move || {
         // Without the lock, concurrent scrapes could add the same increase twice.
-        if let (Some(store), Ok(meters)) = (store.upgrade(), meters.try_lock()) {
+        if let (Some(store), Some(meters)) = (store.upgrade(), meters.try_lock()) {
             meters.show(store.rows().counters());
         }
         std::future::ready(()).boxed()

@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{BufMut as _, Bytes};
+use parking_lot::Mutex;
 use plinth_store::data_files::{Extent, FILES};
 use plinth_store::{Batch, Reader, StoreError};
 use plinth_types::{Row, Value};
@@ -159,10 +159,6 @@ impl ValueFiles {
         ValueFiles { limits: FileLimits { value_bytes, ..limits }, allocation }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Allocation> {
-        self.allocation.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn limits(&self) -> FileLimits {
         self.limits
     }
@@ -172,7 +168,7 @@ impl ValueFiles {
         let mut record = row::encode_with_room(row, CHECKSUM_BYTES);
         record.put_u32(checksum(key, &record));
 
-        let allocation = &mut *self.lock();
+        let allocation = &mut *self.allocation.lock();
         let unsealed = &mut allocation.unsealed[age as usize];
         let (file, offset) = unsealed.unwrap_or((allocation.next_file, 0));
         let length = offset + record.len() as u32;
@@ -189,7 +185,7 @@ impl ValueFiles {
 
     /// Notes a write of rows, which may have replaced values.
     pub(crate) fn note_write(&self) {
-        let mut allocation = self.lock();
+        let mut allocation = self.allocation.lock();
         if allocation.next_file > 1 {
             allocation.written_bytes.get_or_insert(0);
         }
@@ -197,12 +193,12 @@ impl ValueFiles {
 
     /// Returns the bytes appended since the last census began, or `None` if no row has been written since.
     pub(crate) fn written_bytes(&self) -> Option<u64> {
-        self.lock().written_bytes
+        self.allocation.lock().written_bytes
     }
 
     /// Begins a census. Returns the test for the files that are sealed now.
     pub(crate) fn begin_census(&self) -> impl Fn(u32) -> bool + use<> {
-        let mut allocation = self.lock();
+        let mut allocation = self.allocation.lock();
         allocation.written_bytes = None;
         let Allocation { next_file, unsealed, .. } = *allocation;
         move |file| file < next_file && unsealed.iter().flatten().all(|(open, _)| *open != file)
@@ -210,7 +206,7 @@ impl ValueFiles {
 
     /// Seals a file before it is full. Only the next census can find it empty.
     pub(crate) fn seal(&self, file: u32) {
-        let mut allocation = self.lock();
+        let mut allocation = self.allocation.lock();
         for unsealed in &mut allocation.unsealed {
             unsealed.take_if(|(open, _)| *open == file);
         }
@@ -219,11 +215,11 @@ impl ValueFiles {
 
     /// Records that no stub points into some sealed files.
     pub(crate) fn set_emptied(&self, files: &BTreeSet<u32>) {
-        self.lock().referable.retain(|file| !files.contains(file));
+        self.allocation.lock().referable.retain(|file| !files.contains(file));
     }
 
     /// Returns false if a file must gain no new reference. The window can remember a place long after its value was moved.
     pub(crate) fn accepts_references(&self, file: u32) -> bool {
-        self.lock().referable.contains(&file)
+        self.allocation.lock().referable.contains(&file)
     }
 }

@@ -1,7 +1,8 @@
 //! One service by itself, which is asked things that nobody would ask.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use plinth_service::{Exit, Host};
 use plinth_store::{DiskDelays, SimulatedDisk};
@@ -42,7 +43,7 @@ impl Alone {
                 let disk = SimulatedDisk::new("node-1", runtime.random(), DiskDelays::none(), None);
                 let service = host.context().service().clone();
                 let exit = serve(kind, host, home, service, disk).await;
-                noted.lock().unwrap_or_else(PoisonError::into_inner).push(exit);
+                noted.lock().push(exit);
                 host = again(kind, &address, &runtime, &secrets).await;
             }
         }));
@@ -58,7 +59,7 @@ impl Alone {
     /// How it has ended so far.
     #[must_use]
     pub fn ends(&self) -> Vec<Exit> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.ends.lock().clone()
     }
 }
 

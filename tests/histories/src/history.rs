@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_api::gateway::{Change, ReadResult, Reading};
 use plinth_types::{Version, Versionstamp};
 
@@ -109,38 +110,34 @@ struct Record {
 pub struct Journal(Arc<Mutex<Record>>);
 
 impl Journal {
-    fn record(&self) -> MutexGuard<'_, Record> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The present, which no other event shares.
     #[must_use]
     pub fn moment(&self) -> Moment {
-        let mut record = self.record();
+        let mut record = self.0.lock();
         record.moment += 1;
         record.moment
     }
 
     /// Notes a transaction.
     pub fn note(&self, transaction: Transaction) {
-        self.record().transactions.push(transaction);
+        self.0.lock().transactions.push(transaction);
     }
 
     /// Notes what a user has seen to be wrong at once.
     pub fn complain(&self, anomaly: Anomaly) {
-        self.record().complaints.push(anomaly);
+        self.0.lock().complaints.push(anomaly);
     }
 
     /// What users have seen to be wrong at once.
     #[must_use]
     pub fn complaints(&self) -> Vec<Anomaly> {
-        self.record().complaints.clone()
+        self.0.lock().complaints.clone()
     }
 
     /// Everything so far, in the order in which it began.
     #[must_use]
     pub fn transactions(&self) -> Vec<Transaction> {
-        let mut transactions = self.record().transactions.clone();
+        let mut transactions = self.0.lock().transactions.clone();
         transactions.sort_by_key(|transaction| transaction.began);
         transactions
     }
@@ -151,7 +148,7 @@ impl Journal {
         let is_commit = |transaction: &&Transaction| {
             matches!(transaction.fate, Fate::Committed { stamp: Some(_), .. })
         };
-        self.record().transactions.iter().filter(is_commit).count()
+        self.0.lock().transactions.iter().filter(is_commit).count()
     }
 }
 

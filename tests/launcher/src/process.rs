@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
@@ -70,7 +71,7 @@ impl Process {
     /// # Errors
     /// The process ends, or the timeout passes. The error quotes its standard error.
     pub fn wait_until_ready(&mut self, timeout: Duration) -> anyhow::Result<String> {
-        let lines = self.lines.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.lines.get_mut();
         let deadline = Instant::now() + timeout;
         let mut stderr = Vec::new();
         loop {

@@ -2,7 +2,7 @@
 //! protocol's own messages, kept span by span.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use axum::Router;
@@ -17,6 +17,7 @@ use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::{
     Span as WireSpan, span::SpanKind, status::StatusCode as Code,
 };
+use parking_lot::Mutex;
 use prost::Message as _;
 use prost::bytes::Buf;
 
@@ -225,7 +226,7 @@ impl Receiver {
     /// # Errors
     /// Something arrived that is not OTLP.
     pub fn spans(&self) -> anyhow::Result<Vec<Span>> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         ensure!(kept.bad.is_empty(), "not OTLP: {:?}", kept.bad);
         Ok(kept.spans.clone())
     }
@@ -259,7 +260,7 @@ async fn receive(
     State(kept): State<Arc<Mutex<Kept>>>,
     body: Bytes,
 ) -> Result<Vec<u8>, (StatusCode, String)> {
-    let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = kept.lock();
     match decode(body) {
         Ok(spans) => {
             kept.spans.extend(spans);

@@ -4,10 +4,11 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use parking_lot::Mutex;
 
 use crate::cluster::free_port;
 use crate::eventually;
@@ -96,13 +97,13 @@ impl S3 {
 
     /// Applies these faults in turn from now on.
     pub fn inject(&self, faults: &[Fault]) {
-        *self.schedule.lock().unwrap_or_else(PoisonError::into_inner) = (faults.to_vec(), 0);
+        *self.schedule.lock() = (faults.to_vec(), 0);
     }
 
     /// Returns the number of requests since the last call of [`S3::inject`].
     #[must_use]
     pub fn requests(&self) -> usize {
-        self.schedule.lock().unwrap_or_else(PoisonError::into_inner).1
+        self.schedule.lock().1
     }
 }
 
@@ -123,7 +124,7 @@ fn relay(mut client: TcpStream, server: &str, schedule: &Schedule) -> anyhow::Re
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body)?;
     let fault = {
-        let (faults, requests) = &mut *schedule.lock().unwrap_or_else(PoisonError::into_inner);
+        let (faults, requests) = &mut *schedule.lock();
         *requests += 1;
         faults.iter().copied().cycle().nth(*requests - 1).unwrap_or(Fault::None)
     };

@@ -6,10 +6,10 @@ pub mod chaos;
 pub mod ledger;
 pub mod writer;
 
-use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use parking_lot::RwLock;
 
 /// What the parts of a soak share.
 #[derive(Debug)]
@@ -27,12 +27,12 @@ impl Shared {
     /// Where writers may ask now.
     #[must_use]
     pub fn gateways(&self) -> Vec<String> {
-        self.gateways.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.gateways.read().clone()
     }
 
     /// After everything was started again.
     pub fn moved(&self, gateways: &[String]) {
-        let mut held = self.gateways.write().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.gateways.write();
         gateways.clone_into(&mut held);
     }
 }

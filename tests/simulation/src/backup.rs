@@ -18,9 +18,10 @@ mod restores;
 pub(crate) mod states;
 mod workload;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_backup::{Destinations, Limits, MemoryBucket, Store};
 use plinth_node::limits::Tuning;
 use plinth_runtime::Runtime;
@@ -97,7 +98,7 @@ impl Backup {
     }
 
     fn recorded(&self) -> MutexGuard<'_, Recorded> {
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorded.lock()
     }
 
     /// Opens a bucket without its faults.

@@ -5,8 +5,8 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::report::Report;
@@ -261,13 +261,13 @@ impl Campaign {
         let work = || {
             loop {
                 let next = {
-                    let goes_on = each.lock().unwrap_or_else(PoisonError::into_inner).0;
-                    let mut seeds = seeds.lock().unwrap_or_else(PoisonError::into_inner);
+                    let goes_on = each.lock().0;
+                    let mut seeds = seeds.lock();
                     if goes_on { seeds.next() } else { None }
                 };
                 let Some(seed) = next else { return Ok(()) };
                 let outcome = self.run(seed)?;
-                let mut each = each.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut each = each.lock();
                 each.0 &= (each.1)(outcome);
             }
         };

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use parking_lot::Mutex;
 use plinth_api::Target;
 use plinth_foreman::preparation;
 use plinth_node::cluster_file::{ClusterFile, CoordinatorEntry, FromBackup};
@@ -426,7 +427,7 @@ impl Cluster {
             return false;
         };
         let killed = node.running.kill(service);
-        let views = node.views.lock().unwrap_or_else(PoisonError::into_inner);
+        let views = node.views.lock();
         if let Some(view) = views.get(service)
             && killed
         {
@@ -500,7 +501,7 @@ fn worlds(
         let number = processes.fetch_add(1, Ordering::Relaxed) + 1;
         let runtime = world.runtime_of(service.node.as_str(), &service.to_string());
         let view = disk.process();
-        views.lock().unwrap_or_else(PoisonError::into_inner).insert(service.clone(), view.clone());
+        views.lock().insert(service.clone(), view.clone());
         let mut runtime = runtime.with_process_id(number);
 
         let mut disk: Arc<dyn Disk> = Arc::new(view);

@@ -1,9 +1,10 @@
 //! What was found to be broken.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// A broken promise.
@@ -36,7 +37,7 @@ impl Findings {
             seen: seen.into(),
             at_ms: u64::try_from(at.as_millis()).unwrap_or(u64::MAX),
         };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(violation);
+        self.0.lock().push(violation);
     }
 
     /// Reports what a check has found.
@@ -49,13 +50,13 @@ impl Findings {
     /// All of them, in the order in which they were found.
     #[must_use]
     pub fn all(&self) -> Vec<Violation> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.0.lock().is_empty()
     }
 }
 

@@ -9,11 +9,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt as _, TryFutureExt as _};
+use parking_lot::{Mutex, MutexGuard};
 use plinth_runtime::{DiskSpace, DiskSpaces};
 use plinth_store::{
     Batch, Change, Direction, DirectoryLock, Disk, Durability, OpenedJournal, Reader, ScanLimit,
@@ -95,7 +96,7 @@ impl Usage {
 
 impl Capacity {
     fn lock(&self) -> MutexGuard<'_, Usage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Lets other files take all but `free` bytes of what is free now.

@@ -2,9 +2,10 @@
 //! an earlier moment than another began was over before it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_system_config::{Parameters, Stamp};
 use plinth_test_histories::model::Refusal;
 use plinth_types::{Epoch, Incarnation, NodeId, Version};
@@ -136,7 +137,7 @@ impl Record {
 
 impl History {
     pub(crate) fn record(&self) -> MutexGuard<'_, Record> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The present, which no other event shares.

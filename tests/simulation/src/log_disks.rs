@@ -15,8 +15,9 @@
 mod watched;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_log::records::{Found, Row};
 use plinth_store::{Disk, Durability};
 use plinth_system_config::{Layout, LogEntry, Recorded, decode_stored};
@@ -55,7 +56,7 @@ struct Observations {
 
 impl LogDisks {
     fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns a view of a disk through which a log's writes are followed.

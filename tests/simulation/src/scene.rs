@@ -1,9 +1,10 @@
 //! What every user is given.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::Target;
 use plinth_client::Database;
 use plinth_runtime::{Random, Runtime, Scope};
@@ -40,26 +41,26 @@ pub struct Weather(Arc<Mutex<BTreeMap<NodeId, Duration>>>, Arc<Mutex<BTreeSet<No
 impl Weather {
     /// Records that a node's gateway is disturbed until `at`. A short fault does not end a longer one.
     pub fn disturb(&self, node: &NodeId, at: Duration) {
-        let mut ends = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ends = self.0.lock();
         let end = ends.entry(node.clone()).or_default();
         *end = at.max(*end);
     }
 
     /// What a node has on its disk is damaged, and nothing repairs it.
     pub fn damage(&self, node: &NodeId) {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).insert(node.clone());
+        self.1.lock().insert(node.clone());
     }
 
     /// Whether a node's disk is damaged.
     #[must_use]
     pub fn is_damaged(&self, node: &NodeId) -> bool {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).contains(node)
+        self.1.lock().contains(node)
     }
 
     /// Whether a node's gateway was disturbed at `since` or later.
     #[must_use]
     pub fn disturbed(&self, node: &NodeId, since: Duration) -> bool {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(node).copied();
+        let last = self.0.lock().get(node).copied();
         last.is_some_and(|last| last >= since)
     }
 }

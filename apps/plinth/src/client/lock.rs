@@ -17,10 +17,11 @@ mod signals;
 
 use std::io;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
 use plinth_types::Key;
@@ -120,7 +121,7 @@ fn acquire(args: &LockArgs, key: &Key, events: Sender<Event>) -> Result<Option<H
     let (current, ask) = (Arc::clone(&phase), args.common.ask.clone());
     let on_signal = move |signal: Signal| {
         // The mutex stays locked, so that the command cannot start after the revocation.
-        match *current.lock().unwrap_or_else(PoisonError::into_inner) {
+        match *current.lock() {
             Phase::Waiting(lease) if signal != Signal::CHILD => {
                 if let Some(lease) = lease {
                     lease::discard(&ask, lease);
@@ -133,7 +134,7 @@ fn acquire(args: &LockArgs, key: &Key, events: Sender<Event>) -> Result<Option<H
     signals::listen(on_signal)
         .map_err(|error| Refused::new(FAILURE, format!("cannot receive signals: {error}")))?;
 
-    let enter = |next| *phase.lock().unwrap_or_else(PoisonError::into_inner) = next;
+    let enter = |next| *phase.lock() = next;
     let on_grant = |lease| enter(Phase::Waiting(Some(lease)));
     let holder =
         Holder::acquire(&args.common.ask, key, args.ttl, args.timeout, args.tickets, on_grant);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use plinth_api::HEADER_CLUSTER;
 use plinth_node::addresses::is_loopback;
 use plinth_node::cluster_file::ClusterFile;
@@ -24,7 +24,7 @@ pub(crate) fn named(args: &AskArgs) -> Result<Option<String>, String> {
 /// Reads a token file. A long-running command calls this for each request, so it follows a rotation. If the file has
 /// become empty or unreadable, the previous token is returned.
 pub(crate) fn read(file: &Path) -> Result<String, String> {
-    let mut last_tokens = LAST_TOKENS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last_tokens = LAST_TOKENS.lock();
     let Some(last) = last_tokens.get_mut(file) else {
         let token = read_file(file)?;
         if !token.is_empty() {

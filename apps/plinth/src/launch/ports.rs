@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, TcpListener};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::bail;
+use parking_lot::Mutex;
 use plinth_os::MachineLock;
 use plinth_runtime::Runtime;
 
@@ -31,7 +31,7 @@ fn lock_name(port: u16) -> String {
 
 /// Reserves a port for this process. Returns false if it is in use, or reserved by another.
 fn reserve(port: u16) -> bool {
-    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reserved = RESERVED.lock();
 
     // Lock first, so that the trial below never takes a port that another cluster is about to bind. A system that
     // refuses such locks is left with the trial alone.

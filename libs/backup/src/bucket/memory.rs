@@ -3,14 +3,15 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
+use parking_lot::{Mutex, MutexGuard};
 use plinth_system_config::backup::Location;
 
 use super::{Bucket, Destinations, Upload, is_plain};
@@ -28,7 +29,7 @@ pub struct MemoryBucket {
 impl MemoryBucket {
     /// Gives direct access to the objects.
     pub fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
-        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+        self.objects.lock()
     }
 
     /// Makes the next `uploads` uploads end in [`Upload::Conflict`].

@@ -1,6 +1,6 @@
 //! Cloud storage and directories, through `object_store`.
 
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use object_store::ObjectStore;
 use object_store::path::Path;
+use parking_lot::Mutex;
 use plinth_service::decode_text;
 use plinth_system_config::backup::Location;
 use tokio::runtime::{Builder, Runtime};
@@ -59,7 +60,7 @@ impl Destinations for RealDestinations {
 /// Opens a bucket, unless it is open already. The client keeps its instance credentials until they expire, and the audit of a
 /// backup would otherwise fetch new ones at each check. A job that fails closes its bucket, so its next attempt gets new ones.
 fn open_shared(location: &Location) -> Result<Arc<Backend>, Error> {
-    let shared = || SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+    let shared = || SHARED.lock();
     shared().retain(|(_, backend)| backend.strong_count() > 0);
     let known = shared().iter().find(|(known, _)| known == location).map(|(_, weak)| weak.clone());
     if let Some(backend) = known.as_ref().and_then(Weak::upgrade) {

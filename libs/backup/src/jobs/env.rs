@@ -1,10 +1,11 @@
 //! What jobs need of their gateway.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::Problem;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
@@ -119,7 +120,7 @@ impl Env {
     pub(super) fn clock(&self) -> MutexGuard<'_, Clock> {
         let start = || (Instant::now(), Mutex::new(Clock::new(self.runtime.unix_ms())));
         let (started, clock) = self.marks.get_or_init(start);
-        let mut clock = clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clock = clock.lock();
         clock.observe(started.elapsed().as_millis() as u64, self.runtime.unix_ms());
         if self.runtime.fault("backup.believes_clock") {
             clock.believe();

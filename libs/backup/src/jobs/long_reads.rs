@@ -1,9 +1,10 @@
 //! The reads at one gateway that take many requests at one version. No I/O.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_types::Version;
 use tokio::time::Instant;
 
@@ -55,13 +56,9 @@ impl LongReads {
         LongReads { timeout, versions: Arc::default() }
     }
 
-    fn versions(&self) -> MutexGuard<'_, BTreeMap<Version, Readers>> {
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Holds a version for a call that runs in this gateway.
     pub fn hold(&self, version: Version) -> HeldVersion {
-        let mut versions = self.versions();
+        let mut versions = self.versions.lock();
         let readers = versions.entry(version).or_insert_with(|| Readers::new(Instant::now()));
         HeldVersion { _call: Arc::clone(&readers.calls) }
     }
@@ -69,7 +66,7 @@ impl LongReads {
     /// Holds a version for a client that has been sent a page of a listing, and will ask for the next.
     pub fn continue_listing(&self, version: Version, is_first_page: bool) {
         let now = Instant::now();
-        let mut versions = self.versions();
+        let mut versions = self.versions.lock();
         let is_newest = versions.last_key_value().is_some_and(|(newest, _)| *newest < version);
         if versions.len() >= MAX_VERSIONS && is_newest {
             return;
@@ -84,7 +81,7 @@ impl LongReads {
     /// Records that a listing of several pages has been sent its last one.
     pub fn end_listing(&self, version: Version) {
         let now = Instant::now();
-        let mut versions = self.versions();
+        let mut versions = self.versions.lock();
         let Some(readers) = versions.get_mut(&version) else { return };
 
         readers.listings = readers.listings.saturating_sub(1);
@@ -97,7 +94,7 @@ impl LongReads {
     /// Forgets the reads that have ended, and returns the oldest version of the others.
     pub(super) fn oldest(&self) -> Option<Version> {
         let now = Instant::now();
-        let mut versions = self.versions();
+        let mut versions = self.versions.lock();
         versions.retain(|_, it| Arc::strong_count(&it.calls) > 1 || now < it.until);
         versions.iter().find(|(_, readers)| readers.is_long(now)).map(|(version, _)| *version)
     }

@@ -47,7 +47,7 @@ impl Doubt {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -58,7 +58,7 @@ mod tests {
 
     impl CommitObserver for Observer {
         fn set_doubt(&self, until: Option<Version>) {
-            *self.0.lock().unwrap() = until;
+            *self.0.lock() = until;
         }
     }
 
@@ -66,7 +66,7 @@ mod tests {
     fn after(results: &[Result<Attempt<()>, ClientError>]) -> Option<Version> {
         let observer = Arc::new(Observer::default());
         let mut doubt = Doubt::new(vec![Arc::<Observer>::clone(&observer)]);
-        let seen = || *observer.0.lock().unwrap();
+        let seen = || *observer.0.lock();
         for result in results {
             doubt.begin_attempt(UNTIL);
             assert_eq!(seen(), Some(UNTIL), "a caller that leaves now leaves a doubt");

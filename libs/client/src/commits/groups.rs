@@ -4,9 +4,10 @@
 //! while its task runs, which serves the members in rounds.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS};
 use plinth_api::leases::LeaseId;
 use plinth_types::{Key, Row, Tag, Value, Version};
@@ -176,7 +177,7 @@ pub(crate) enum Traffic {
 
 impl Groups {
     fn lock(&self) -> MutexGuard<'_, Queues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn begin_put(&self) -> (WriteInFlight, Traffic) {

@@ -6,11 +6,12 @@
 //! response per storage at a time, however many read large values.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join;
+use parking_lot::Mutex;
 use plinth_api::storage::{KeyRows, KeyRowsRead, KeyRowsRequest, READ_BATCH_KEYS, READ_KEY_ROWS};
 use plinth_api::{CallError, ErrorCode, Problem, Target, TransportError};
 use plinth_runtime::Scope;
@@ -108,12 +109,12 @@ impl KeyBatches {
 
     /// Forgets storages that are in no layout any more.
     pub(super) fn keep_only(&self, storages: &BTreeSet<Target>) {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         queues.retain(|storage, _| storages.contains(storage));
     }
 
     fn queue(&self, storage: &Target) -> mpsc::Sender<Request> {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(storage) {
             return queue.clone();
         }

@@ -1,9 +1,10 @@
 //! Times how long storages have been down or behind, so that callers wait for their history only for a limited time.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_system_config::Service;
 use plinth_types::{Pid, ServiceRef, Tag};
 use tokio::time::Instant;
@@ -27,12 +28,8 @@ struct Observations {
 }
 
 impl Outages {
-    fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn record(&self, topology: &Topology) {
-        let down_since = &mut self.lock().down_since;
+        let down_since = &mut self.0.lock().down_since;
         let earlier = std::mem::take(down_since);
         for member in
             topology.live.config.layout.storage_teams.iter().flat_map(|team| &team.members)
@@ -46,7 +43,7 @@ impl Outages {
 
     /// Returns true if a replica of the shard has gone down recently.
     pub(super) fn expects_replica(&self, topology: &Topology, tag: Tag) -> bool {
-        let down_since = &self.lock().down_since;
+        let down_since = &self.0.lock().down_since;
         topology.live.config.layout.team(tag).iter().any(|member| match &member.service {
             Service::Up(_) => false,
             Service::Down(name) => {
@@ -58,7 +55,7 @@ impl Outages {
     /// Returns true if one of a shard's running `replicas` that is behind is still worth waiting for. The first call begins
     /// the wait, and so does the first after a replica has restarted.
     pub(super) fn expects_catch_up(&self, tag: Tag, replicas: Vec<Pid>) -> bool {
-        let awaited_since = &mut self.lock().awaited_since;
+        let awaited_since = &mut self.0.lock().awaited_since;
         awaited_since.retain(|_, since| since.elapsed() < MEMORY);
         awaited_since.entry((tag, replicas)).or_insert_with(Instant::now).elapsed() < BRIEF_OUTAGE
     }

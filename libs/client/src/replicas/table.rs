@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_types::{Incarnation, Pid, Tag};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -134,13 +135,9 @@ impl Table {
         (Table { observations: Mutex::new(observations), prober }, to_probe)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Observations> {
-        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads or changes a replica's record. There is none before the replica has been ranked, or after it has left the layout.
     pub(super) fn update<T>(&self, pid: &Pid, change: impl FnOnce(&mut Replica) -> T) -> Option<T> {
-        let mut observations = self.lock();
+        let mut observations = self.observations.lock();
         let replica = observations.replicas.get_mut(&pid.incarnation)?;
         let result = change(replica);
         replica.monitor_if_needed(&self.prober);
@@ -148,7 +145,7 @@ impl Table {
     }
 
     pub(super) fn retain(&self, is_kept: impl Fn(Incarnation) -> bool) {
-        self.lock().replicas.retain(|incarnation, _| is_kept(*incarnation));
+        self.observations.lock().replicas.retain(|incarnation, _| is_kept(*incarnation));
     }
 
     /// Has a replica probed until the watches there are told to leave. Without a record of the replica, that is never.
@@ -170,7 +167,7 @@ impl Table {
         preference: Preference,
         read: Option<ReadSize>,
     ) {
-        let (now, mut observations) = (Instant::now(), self.lock());
+        let (now, mut observations) = (Instant::now(), self.observations.lock());
         for pid in team.iter() {
             let entry = observations.replicas.entry(pid.incarnation);
             let replica = entry.or_insert_with(|| Replica::new(pid, tag));
@@ -209,7 +206,7 @@ impl Table {
         next: Option<&Pid>,
         size: ReadSize,
     ) -> (Option<SentRead>, Duration) {
-        let (now, mut observations) = (Instant::now(), self.lock());
+        let (now, mut observations) = (Instant::now(), self.observations.lock());
         observations.credit = (observations.credit + 1).min(HEDGE_BURST * READS_PER_HEDGE);
         let next =
             next.and_then(|it| observations.replicas.get(&it.incarnation)?.health.expected());
@@ -225,7 +222,7 @@ impl Table {
 
     /// Returns true if a read that is `late` at one replica may be sent to `next` as well.
     pub(super) fn grant_hedge(&self, late: &Pid, next: &Pid) -> bool {
-        let mut observations = self.lock();
+        let mut observations = self.observations.lock();
         let Observations { replicas, credit } = &mut *observations;
         let is_next_silent =
             replicas.get(&next.incarnation).is_some_and(|it| it.health.is_silent());

@@ -16,9 +16,10 @@ pub(crate) mod run;
 pub(crate) mod selector;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::commit_proxy::{Committed, GROUP_MEMBERS, StampPart, StampPlace};
 use plinth_api::leases::Ttl;
 use plinth_api::{ErrorCode, Problem};
@@ -88,7 +89,7 @@ impl Transaction {
     }
 
     fn state<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
-        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut self.state.lock())
     }
 
     /// Lets it read the system's keys, from `\xff` on.

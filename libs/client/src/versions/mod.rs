@@ -5,9 +5,10 @@
 mod spans;
 
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::commit_proxy::{READ_VERSION, ReadVersion, ReadVersionRequest};
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_runtime::Scope;
@@ -126,7 +127,7 @@ impl ReadVersions {
 
     /// The newest version of an epoch that is known to be committed, if it was learnt so recently.
     pub(crate) fn recent(&self, epoch: Epoch, age: Duration) -> Option<Version> {
-        let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = *self.newest.lock();
         let Learnt { epoch: of, version, at, .. } = newest?;
         (of == epoch && at.elapsed() <= age).then_some(version)
     }
@@ -138,13 +139,13 @@ impl ReadVersions {
 
     /// Returns a committed version of an epoch that covers every commit acknowledged more than `age` ago.
     pub(crate) fn no_staler_than(&self, epoch: Epoch, age: Duration) -> Option<Version> {
-        let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = *self.newest.lock();
         newest.filter(|it| it.epoch == epoch && it.sent.elapsed() <= age).map(|it| it.version)
     }
 
     /// The version that the next request is likely to bring, if nothing was committed lately.
     pub(crate) fn expected(&self, epoch: Epoch) -> Option<Version> {
-        let newest = *self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = *self.newest.lock();
         newest.filter(|it| it.epoch == epoch && it.is_steady).map(|it| it.version)
     }
 
@@ -183,7 +184,7 @@ fn learn(
     sent: Instant,
     was_asked: bool,
 ) {
-    let mut newest = newest.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut newest = newest.lock();
     let known = newest.map(|known| (known.epoch, known.version));
     if known.is_none_or(|known| known <= (epoch, version)) {
         let is_steady = was_asked && known == Some((epoch, version));

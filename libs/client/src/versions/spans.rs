@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_api::commit_proxy::ReadVersion;
 use plinth_types::Version;
 
@@ -22,10 +23,6 @@ const SPANS: usize = 4_096;
 pub(super) struct Spans(Arc<Mutex<BTreeMap<Version, Version>>>);
 
 impl Spans {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Version, Version>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes the response of a commit proxy of this topology.
     pub(super) fn learn(&self, topology: &Topology, response: &ReadVersion) {
         let start = match response.last_change {
@@ -42,7 +39,7 @@ impl Spans {
     }
 
     pub(super) fn insert(&self, start: Version, through: Version) {
-        let (mut spans, through) = (self.lock(), through.max(start));
+        let (mut spans, through) = (self.0.lock(), through.max(start));
         let end = spans.entry(start).or_insert(through);
         *end = through.max(*end);
 
@@ -57,7 +54,7 @@ impl Spans {
 
     /// Returns the last span that begins at or before a version. It may also end before that version.
     fn nearest(&self, version: Version) -> Option<RangeInclusive<Version>> {
-        self.lock().range(..=version).next_back().map(|(start, end)| *start..=*end)
+        self.0.lock().range(..=version).next_back().map(|(start, end)| *start..=*end)
     }
 
     /// As [`Spans::nearest`], but allows for the start of the cluster's history.

@@ -1,8 +1,8 @@
 //! Reads at a version that the client knows already never hide what another client has committed since.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_client::{ClientError, FirstRead, Transaction};
 use plinth_types::{Key, Mutation, Value};
 use tokio::time::Instant;
@@ -81,14 +81,14 @@ async fn after_an_outdated_read(act: fn(&Transaction) -> Result<(), ClientError>
         let seen = Mutex::new(Vec::new());
         let body = async |transaction: Transaction| {
             let value = transaction.get(&KEY).await?;
-            seen.lock().unwrap().push(value.clone());
+            seen.lock().push(value.clone());
             if value == old {
                 act(&transaction)?;
             }
             Ok::<_, ClientError>(value)
         };
         assert_eq!(world.database.run_from(FirstRead::Cached, WITHIN, body).await.unwrap(), new);
-        if seen.lock().unwrap()[0] == old {
+        if seen.lock()[0] == old {
             return world;
         }
     }

@@ -1,10 +1,11 @@
 //! A cluster that is played over HTTP, with parts that fall silent.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use parking_lot::Mutex;
 use plinth_api::commit_proxy::{CommitRequest, Committed, ReadVersion, ReadVersionRequest};
 use plinth_api::coordinator::{
     Appointed, Bootstrap, BootstrapReport, ProcessRow, Processes, Status,
@@ -84,7 +85,7 @@ pub(crate) struct Script {
 
 impl Played {
     pub(crate) fn script<T>(&self, act: impl FnOnce(&mut Script) -> T) -> T {
-        act(&mut self.0.lock().unwrap())
+        act(&mut self.0.lock())
     }
 }
 

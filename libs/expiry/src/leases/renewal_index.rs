@@ -1,10 +1,11 @@
 //! The last batch of each lease, as far as this process has read the batches. No I/O: `batches` does the reading.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_api::storage::KeyValue;
 use plinth_types::{KeyRange, Version, Versionstamp};
@@ -33,19 +34,15 @@ pub(super) struct SharedFollower {
 }
 
 impl RenewalIndex {
-    fn followers(&self) -> MutexGuard<'_, BTreeMap<Ttl, (Arc<SharedFollower>, Instant)>> {
-        self.followers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn follower(&self, ttl: Ttl) -> Arc<SharedFollower> {
-        let (mut followers, now) = (self.followers(), Instant::now());
+        let (mut followers, now) = (self.followers.lock(), Instant::now());
         let (follower, used) = followers.entry(ttl).or_insert_with(|| (Arc::default(), now));
         *used = now;
         Arc::clone(follower)
     }
 
     pub(super) fn forget_unused(&self) {
-        self.followers().retain(|_, (_, used)| used.elapsed() < UNUSED);
+        self.followers.lock().retain(|_, (_, used)| used.elapsed() < UNUSED);
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::{LinkedAnswer, TransportError};
 use plinth_types::Incarnation;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
@@ -43,7 +44,7 @@ struct Calls {
 
 impl State {
     fn calls(&self) -> MutexGuard<'_, Calls> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.calls.lock()
     }
 
     fn broken(&self) -> TransportError {
@@ -208,14 +209,14 @@ impl LinkPool {
 
     /// Returns how often bytes have arrived on the current link to an address.
     pub(crate) fn arrivals(&self, peer: &str) -> u64 {
-        let slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.0.lock();
         let link = slots.get(peer).and_then(|(_, slot)| slot.get()?.as_ref().ok());
         link.map_or(0, |link| link.0.heard.load(Ordering::Relaxed))
     }
 
     /// Ends the current link to an address, and fails the calls that wait on it.
     pub(crate) fn give_up(&self, peer: &str) {
-        let slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.0.lock();
         if let Some((_, slot)) = slots.get(peer)
             && let Some(Ok(link)) = slot.get()
         {
@@ -224,7 +225,7 @@ impl LinkPool {
     }
 
     fn slot(&self, peer: &str, process: Incarnation) -> Slot {
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.0.lock();
         let is_usable = |slot: &Slot| match slot.get() {
             None => true,
             Some(Ok(link)) => !link.has_ended(),

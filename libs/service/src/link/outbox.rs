@@ -1,9 +1,9 @@
 //! What waits to be written to a link.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::BytesMut;
+use parking_lot::Mutex;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
@@ -25,14 +25,10 @@ struct Waiting {
 }
 
 impl Outbox {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds frames.
     pub(super) fn add(&self, put: impl FnOnce(&mut BytesMut)) {
         let was_empty = {
-            let mut waiting = self.lock();
+            let mut waiting = self.waiting.lock();
             let was_empty = waiting.frames.is_empty();
             put(&mut waiting.frames);
             was_empty
@@ -44,7 +40,7 @@ impl Outbox {
 
     /// How many bytes wait.
     pub(super) fn len(&self) -> usize {
-        self.lock().frames.len()
+        self.waiting.lock().frames.len()
     }
 
     /// Writes what is added, until that fails.
@@ -56,7 +52,7 @@ impl Outbox {
                 frames = BytesMut::new();
             }
             {
-                let mut waiting = self.lock();
+                let mut waiting = self.waiting.lock();
                 std::mem::swap(&mut waiting.frames, &mut frames);
                 waiting.is_writing = !frames.is_empty();
             }
@@ -90,7 +86,7 @@ impl Outbox {
         loop {
             let sent = self.sent.notified();
             {
-                let waiting = self.lock();
+                let waiting = self.waiting.lock();
                 if waiting.frames.is_empty() && !waiting.is_writing {
                     return;
                 }

@@ -2,8 +2,9 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_api::TransportError;
 use tokio::sync::Notify;
 
@@ -39,23 +40,19 @@ pub(crate) struct RouteTable {
 }
 
 impl RouteTable {
-    fn relays(&self) -> MutexGuard<'_, BTreeMap<String, Arc<str>>> {
-        self.relays.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn current<'a>(&self, peer: &'a str) -> PeerRoute<'a> {
-        PeerRoute { peer, relay: self.relays().get(peer).cloned() }
+        PeerRoute { peer, relay: self.relays.lock().get(peer).cloned() }
     }
 
     pub(crate) fn relayed_peers(&self) -> Vec<String> {
-        self.relays().keys().cloned().collect()
+        self.relays.lock().keys().cloned().collect()
     }
 
     /// Sets the route of later calls. Calls in flight continue on theirs.
     pub(crate) fn set(&self, route: &PeerRoute<'_>) {
         match &route.relay {
-            Some(relay) => self.relays().insert(route.peer.to_owned(), Arc::clone(relay)),
-            None => self.relays().remove(route.peer),
+            Some(relay) => self.relays.lock().insert(route.peer.to_owned(), Arc::clone(relay)),
+            None => self.relays.lock().remove(route.peer),
         };
     }
 

@@ -1,8 +1,9 @@
 //! Announcing oneself to a foreman.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::extract::State;
+use parking_lot::Mutex;
 use plinth_api::Target;
 use plinth_api::foreman::{AnnounceResponse, Announcement};
 use plinth_runtime::{Runtime, Scope};
@@ -22,7 +23,7 @@ async fn take(
     Json(announcement): Json<Announcement>,
 ) -> Answer<AnnounceResponse> {
     announcements.send(announcement).unwrap();
-    Ok(Json(response.lock().unwrap().clone()))
+    Ok(Json(response.lock().clone()))
 }
 
 fn options(service: &str) -> HostOptions {
@@ -58,7 +59,7 @@ async fn a_worker_announces_itself_until_it_has_a_cluster_and_again_with_its_sto
     assert_eq!(context.cluster(), None);
 
     let cluster = Some(ClusterId(9));
-    *response.lock().unwrap() = AnnounceResponse { cluster, ..AnnounceResponse::default() };
+    *response.lock() = AnnounceResponse { cluster, ..AnnounceResponse::default() };
     within(welcomed.wait_for(|answer| {
         *answer == Some(AnnounceResponse { cluster, ..AnnounceResponse::default() })
     }))

@@ -191,14 +191,14 @@ async fn a_service_proves_itself_to_its_peers() {
     let told = client.call(&callee.target(), &INFO, &Nothing {}, None, PATIENCE).await.unwrap();
     assert_eq!(told.pid, *callee.context.pid());
 
-    let heads = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let heads = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let seen = Arc::clone(&heads);
     let recorder = peer(move |stream: Stream| {
         let seen = Arc::clone(&seen);
         async move {
             let mut stream = BufReader::new(stream);
             let head = request_head(&mut stream).await?;
-            seen.lock().unwrap().extend(head);
+            seen.lock().extend(head);
             stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").await?;
             stream.flush().await
         }
@@ -207,7 +207,7 @@ async fn a_service_proves_itself_to_its_peers() {
     let target = Target::address(&recorder.address);
     // Only the request matters here, not the answer.
     let _ = client.call(&target, &INFO, &Nothing {}, None, PATIENCE).await;
-    let heads = heads.lock().unwrap();
+    let heads = heads.lock();
     assert_eq!(heads[0], "GET /v1/info HTTP/1.1");
     for wanted in [
         format!("host: {}", recorder.address),

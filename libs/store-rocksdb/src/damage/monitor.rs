@@ -8,7 +8,7 @@
 //! resume. Deleting the rows of a damaged table file does not remove it, because only a compaction can.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -76,13 +76,12 @@ fn run(engine: &Engine, was_damaged: bool) {
     let mut pause = if was_damaged { Duration::ZERO } else { retry };
     loop {
         let is_settled = |state: &mut State| state.findings == applied && !state.is_closed;
-        let state = if applied.is_empty() {
-            let waited = damage.changed.wait_while(damage.lock(), is_settled);
-            waited.unwrap_or_else(PoisonError::into_inner)
+        let mut state = damage.lock();
+        if applied.is_empty() {
+            damage.changed.wait_while(&mut state, is_settled);
         } else {
-            let waited = damage.changed.wait_timeout_while(damage.lock(), pause, is_settled);
-            waited.unwrap_or_else(PoisonError::into_inner).0
-        };
+            damage.changed.wait_while_for(&mut state, is_settled, pause);
+        }
         let (findings, is_closed) = (state.findings.clone(), state.is_closed);
         drop(state);
 

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_store::{Direction, ScanLimit, Scanned};
 
 use super::packed::{PackedRows, common_prefix, prefix_length, row_size};
@@ -45,7 +45,7 @@ struct Page {
 impl Page {
     /// A panic cannot leave the rows half changed.
     fn rows(&self) -> MutexGuard<'_, PackedRows> {
-        self.rows.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rows.lock()
     }
 
     fn end(&self) -> Option<&[u8]> {

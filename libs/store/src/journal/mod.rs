@@ -11,9 +11,10 @@ mod store;
 mod tests;
 
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use plinth_journal::{Files, Journal, JournalError, Options, Position};
 
 pub use self::store::JournalStore;
@@ -117,7 +118,7 @@ impl JournalEngine {
             return Ok(());
         }
         let positions = journal.append(&given).map_err(|error| self.failed(error))?;
-        let mut index = self.index_mut();
+        let mut index = self.index.write();
         for (position, entry) in positions.into_iter().zip(given) {
             if let Some(file) = journal.file(position.segment) {
                 index.add_segment(position.segment, &file);
@@ -143,15 +144,15 @@ impl JournalEngine {
         let size = writer.journal.segments().next().map_or(0, |(_, size)| u64::from(size));
         let mut budget = size / COPY_STEPS + std::mem::take(&mut writer.written);
         while let Some(oldest) = self.reclaimable(&writer.journal) {
-            if budget > 0 && self.index().live(oldest) > 0 {
+            if budget > 0 && self.index.read().live(oldest) > 0 {
                 budget = budget.saturating_sub(self.copy_rows(writer, oldest, budget)?);
             }
-            if self.index().live(oldest) > 0 {
+            if self.index.read().live(oldest) > 0 {
                 break;
             }
             writer.journal.release_oldest();
             writer.to_copy = Vec::new();
-            self.index_mut().remove_segment(oldest);
+            self.index.write().remove_segment(oldest);
         }
 
         if is_idle {
@@ -161,7 +162,7 @@ impl JournalEngine {
     }
 
     fn reclaimable(&self, journal: &Journal) -> Option<u32> {
-        let index = self.index();
+        let index = self.index.read();
         let mut segments = journal.segments().peekable();
         let (oldest, size) = segments.next()?;
         let (_, next_size) = segments.peek().copied()?;
@@ -175,14 +176,14 @@ impl JournalEngine {
     fn copy_rows(&self, writer: &mut Writer, segment: u32, budget: u64) -> Result<u64, StoreError> {
         // The keys that a failed step has taken are found again here.
         if writer.to_copy.is_empty() {
-            writer.to_copy = self.index().keys_in(segment);
+            writer.to_copy = self.index.read().keys_in(segment);
         }
 
         let (mut rows, mut bytes) = (Batch::new(), 0);
         while bytes < budget
             && let Some((table, key)) = writer.to_copy.pop()
         {
-            let row = self.index().row(table, &key);
+            let row = self.index.read().row(table, &key);
             if let Some((row, file)) = row.filter(|(row, _)| row.position.segment == segment) {
                 // A damaged value fails the step and stays where it is. A copy would get a checksum that matches it.
                 rows.put(table, key, self.value(table, row, &*file)?);
@@ -202,7 +203,7 @@ impl JournalEngine {
         if !self.tables.contains(&table) {
             return Err(undeclared_table(&self.directory, table));
         }
-        let row = self.index().row(table, key);
+        let row = self.index.read().row(table, key);
         row.map(|(row, file)| self.value(table, row, &*file)).transpose()
     }
 
@@ -220,7 +221,7 @@ impl JournalEngine {
         if !self.tables.contains(&table) {
             return Err(undeclared_table(&self.directory, table));
         }
-        let rows = self.index().rows(table, range, direction, limit);
+        let rows = self.index.read().rows(table, range, direction, limit);
         let read = |(key, row, file): (Bytes, Row, Arc<dyn plinth_journal::File>)| {
             Ok((key, self.value(table, row, &*file)?))
         };
@@ -249,13 +250,13 @@ impl JournalEngine {
 
     /// Where a row's value is: the name of its file, and its first byte there. Used to inject damage.
     pub(crate) fn place(&self, table: Table, key: &[u8]) -> Option<(String, u32)> {
-        let (row, _) = self.index().row(table, key)?;
+        let (row, _) = self.index.read().row(table, key)?;
         Some((plinth_journal::segment_name(row.position.segment), row.position.offset))
     }
 
     /// The keys of a table.
     pub(crate) fn keys(&self, table: Table) -> Vec<Bytes> {
-        let rows = self.index().rows(table, (&[], None), Direction::Forward, usize::MAX);
+        let rows = self.index.read().rows(table, (&[], None), Direction::Forward, usize::MAX);
         rows.into_iter().map(|(key, ..)| key).collect()
     }
 
@@ -269,15 +270,7 @@ impl JournalEngine {
 
     // A panic under one of these locks is a bug that ends the process' writer; what it left is whole.
     fn writer(&self) -> MutexGuard<'_, Box<Writer>> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn index(&self) -> RwLockReadGuard<'_, Index> {
-        self.index.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn index_mut(&self) -> RwLockWriteGuard<'_, Index> {
-        self.index.write().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock()
     }
 }
 

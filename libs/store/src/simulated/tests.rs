@@ -1,10 +1,11 @@
 //! The conformance suite on the simulated disk, and what only a simulated disk can be made to do.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_runtime::Random;
 use proptest::prelude::*;
 
@@ -384,7 +385,7 @@ async fn the_same_seed_gives_the_same_events() {
         let start = tokio::time::Instant::now();
         let hook = move |machine: &str, event: &super::DiskEvent<'_>| {
             let at = start.elapsed().as_nanos();
-            sink.lock().unwrap().push(format!("{at} {machine} {event:?}"));
+            sink.lock().push(format!("{at} {machine} {event:?}"));
         };
         let disk =
             SimulatedDisk::new("m", seeded(seed), DiskDelays::default(), Some(Arc::new(hook)));
@@ -397,7 +398,7 @@ async fn the_same_seed_gives_the_same_events() {
         disk.write_file(Path::new("/file"), b"x").unwrap();
         disk.power_loss(&*seeded(seed));
         drop(store);
-        let seen = seen.lock().unwrap();
+        let seen = seen.lock();
         seen.clone()
     }
     assert_eq!(events(7).await, events(7).await);

@@ -1,8 +1,9 @@
 //! The server's side of handshakes with users' programs.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_runtime::Stream;
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -52,7 +53,7 @@ impl ClientCertificate {
     #[must_use]
     pub fn is_accepted(&self) -> bool {
         let current = Arc::clone(&self.current.borrow());
-        let mut accepted_by = self.accepted_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accepted_by = self.accepted_by.lock();
         if Arc::ptr_eq(&current, &accepted_by) {
             return true;
         }
@@ -179,7 +180,7 @@ impl UserAcceptor {
     /// Returns the settings for a verifier and the node's current certificate.
     fn settings(&self, verifier: &Arc<ClientVerifier>) -> Result<Arc<ServerConfig>, rustls::Error> {
         let (node, _) = self.credentials.configs();
-        let mut settings = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut settings = self.settings.lock();
         if let Some(known) = &*settings
             && Arc::ptr_eq(&known.node, &node)
             && Arc::ptr_eq(&known.verifier, verifier)

@@ -3,9 +3,9 @@
 //! The director owns the table while its epoch lasts, and sends it to every coordinator. The leader owns it from the end of
 //! one epoch to the next appointment, and adds the fault of a director that could not report its own end.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::director::FaultyNode;
 use plinth_api::node_faults::NodeFaults;
 use plinth_types::{Epoch, NodeId};
@@ -36,7 +36,7 @@ impl FaultTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, TableState> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if self.origin.elapsed() > state.updated + LIFE {
             state.faults = NodeFaults::default();
         }

@@ -9,9 +9,10 @@
 //! stops all workers and exits.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use plinth_api::foreman::NodeReport;
 use plinth_api::{CallError, ErrorCode, Nothing, Target, log};
 use plinth_service::Failure;
@@ -51,13 +52,13 @@ impl ColdStartGuard {
         let Some(group) = self.lone_group() else { return Ok(true) };
         let (node, foreman) = (&report.node, report.foreman.incarnation);
         if *node == self.env.context.service().node {
-            let Some(witness) = self.lock().witness.clone() else { return Ok(true) };
+            let Some(witness) = self.findings.lock().witness.clone() else { return Ok(true) };
             let detail = format!(
                 "node {node} has founded a second cluster, probably after losing its disk: node {witness} has the data of the first. To rejoin, move the data directory of {node} away, and start it while the other nodes run; the writes that it has accepted alone are only in that directory. To keep the second cluster instead, empty the data directory of {witness}"
             );
             return Err(Failure::new(ErrorCode::DuplicateName, detail));
         }
-        if self.lock().cleared.get(node) == Some(&foreman) {
+        if self.findings.lock().cleared.get(node) == Some(&foreman) {
             return Ok(true);
         }
 
@@ -77,13 +78,13 @@ impl ColdStartGuard {
         let mut kept = responses.iter().flatten().filter_map(|kept| kept.recorded.as_ref());
         let cluster = self.env.cluster.cluster_id;
         if kept.any(|it| it.config.cluster_id == cluster && it.config.group_id != group) {
-            self.lock().witness = Some(node.clone());
+            self.findings.lock().witness = Some(node.clone());
             return Ok(false);
         }
 
         // A worker that is down now is asked once it runs.
         if is_complete && durable().all(|worker| worker.pid.is_some()) {
-            self.lock().cleared.insert(node.clone(), foreman);
+            self.findings.lock().cleared.insert(node.clone(), foreman);
         }
         Ok(is_complete)
     }
@@ -99,9 +100,5 @@ impl ColdStartGuard {
             && services.all(|(_, service)| service.node == *own)
             && group.members().len() == 1;
         state.group.filter(|_| is_lone)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Findings> {
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

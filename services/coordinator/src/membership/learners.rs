@@ -1,6 +1,6 @@
 //! Tracks the learners that are catching up. No configuration names them yet, so they would otherwise be removed as unused.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// One Raft id for each reservation. An operator may add one coordinator while another rejoins with an empty disk.
 #[derive(Default)]
@@ -24,7 +24,7 @@ impl ReservedLearners {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

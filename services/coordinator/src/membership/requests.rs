@@ -4,10 +4,11 @@
 //! remaining steps, so the change completes even if the request or this leader does not.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use plinth_api::config::PatchState;
 use plinth_api::coordinator::{BOOTSTRAP, BootstrapReport, FoundingMember, STATUS};
 use plinth_api::members::{MemberOrdered, OrderMember, RecordMembers, refused};
@@ -71,7 +72,7 @@ impl MemberRequests {
     /// # Errors
     /// A different request is in flight.
     async fn wait_for_turn(&self, request: &OrderMember) -> Result<OwnedMutexGuard<()>, Failure> {
-        let in_flight = || self.in_flight.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_flight = || self.in_flight.lock();
         if let Ok(turn) = Arc::clone(&self.turn).try_lock_owned() {
             *in_flight() = Some(request.clone());
             return Ok(turn);

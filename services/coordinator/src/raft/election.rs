@@ -8,13 +8,14 @@
 //! leader too and would accept its log. A pre-vote changes no state, so safety rests on the real election alone.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use openraft::ServerState;
 use openraft::error::Fatal;
+use parking_lot::Mutex;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -63,47 +64,43 @@ impl LeaderContact {
         LeaderContact(Arc::new(Mutex::new(contact)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Contact> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Restarts the measurement.
     pub(crate) fn renew(&self) {
-        self.lock().last = Instant::now();
+        self.0.lock().last = Instant::now();
     }
 
     /// Suspends the measurement while entries or a vote are written to disk. The leader sends its next message only after the
     /// response, so a slow disk here would otherwise look like a silent leader.
     #[must_use]
     pub(crate) fn receiving(&self) -> Receiving<'_> {
-        self.lock().in_progress += 1;
+        self.0.lock().in_progress += 1;
         Receiving(self)
     }
 
     /// Keeps this member from standing for election until the others can call it again, or cannot do without it.
     pub(crate) fn abstain(&self) {
-        self.lock().abstains = true;
+        self.0.lock().abstains = true;
     }
 
     fn end_abstention(&self) {
-        self.lock().abstains = false;
+        self.0.lock().abstains = false;
     }
 
     fn is_abstaining(&self) -> bool {
-        self.lock().abstains
+        self.0.lock().abstains
     }
 
     /// Returns the time since the last contact.
     #[must_use]
     pub(crate) fn silence(&self) -> Duration {
-        let contact = self.lock();
+        let contact = self.0.lock();
         if contact.in_progress > 0 { Duration::ZERO } else { contact.last.elapsed() }
     }
 }
 
 impl Drop for Receiving<'_> {
     fn drop(&mut self) {
-        self.0.lock().in_progress -= 1;
+        self.0.0.lock().in_progress -= 1;
     }
 }
 

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::io::Cursor;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{
     Entry, EntryPayload, ErrorSubject, ErrorVerb, LogId, Membership, OptionalSend,
     RaftSnapshotBuilder, SnapshotMeta, StoredMembership,
 };
+use parking_lot::Mutex;
 use plinth_store::{Batch, Durability, Store};
 use plinth_types::ServiceRef;
 use serde::{Deserialize, Serialize};
@@ -150,7 +151,7 @@ impl Saved {
 
     /// Has one written that goes up to `index`, unless a newer one is. Writes keep their order.
     fn claim<T>(&self, index: Option<u64>, write: impl FnOnce() -> T) -> Option<T> {
-        let mut claimed = self.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claimed = self.claimed.lock();
         if index < *claimed {
             return None;
         }

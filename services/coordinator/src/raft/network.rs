@@ -3,7 +3,7 @@
 //! answer, which must never vote in its name.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::LogId;
@@ -15,6 +15,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
     VoteRequest, VoteResponse,
 };
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::foreman::Echo;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target, TransportError};
 use plinth_service::Peers;
@@ -199,12 +200,12 @@ impl Network {
 
     /// Records whether a member is silent. Returns true if that has changed.
     fn set_silent(&self, member: u64, is_silent: bool) -> bool {
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = self.silent.lock();
         if is_silent { silent.insert(member) } else { silent.remove(&member) }
     }
 
     fn responses(&self) -> MutexGuard<'_, BTreeMap<u64, Instant>> {
-        self.responses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.responses.lock()
     }
 
     /// Returns true if a member has responded to this one lately. Only a leader calls the others regularly.

@@ -10,11 +10,12 @@
 //! leader may have it remove entries, but that comes with a later vote.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{ErrorSubject, ErrorVerb, LeaderId, LogId, Vote};
+use parking_lot::Mutex;
 use plinth_store::Store;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -88,25 +89,21 @@ impl ProgressTable {
         table
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<u64, Progress>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// What a member has shown.
     #[must_use]
     pub(crate) fn of(&self, member: u64) -> Option<Progress> {
-        self.all().get(&member).copied()
+        self.0.lock().get(&member).copied()
     }
 
     /// Lets a leader vouch for a learner of which it has seen nothing. No vote or acknowledgement of a learner counts, so it
     /// cannot have forgotten one that matters. It may be unable to ask the voters, because its log ends before they joined.
     pub(crate) fn note_learner(&self, learner: u64) {
-        self.all().entry(learner).or_default();
+        self.0.lock().entry(learner).or_default();
     }
 
     /// A member has given this vote, or one above it.
     pub(crate) fn note_vote(&self, member: u64, vote: LeaderId<u64>) {
-        let mut all = self.all();
+        let mut all = self.0.lock();
         let known = all.entry(member).or_default();
         known.vote = known.vote.max(Some(vote));
     }
@@ -114,7 +111,7 @@ impl ProgressTable {
     /// A member has everything that a leader has entered up to here.
     pub(crate) fn note(&self, member: u64, leader: LeaderId<u64>, last: Option<LogId<u64>>) {
         self.note_vote(member, leader);
-        let mut all = self.all();
+        let mut all = self.0.lock();
         let known = all.entry(member).or_default();
         known.log = known.log.max(last.map(|last| (leader, last)));
     }

@@ -35,7 +35,7 @@ struct Secretary {
     context: Context,
     coordinators: Arc<Vec<Target>>,
     is_willing: Arc<AtomicBool>,
-    appointed: Arc<std::sync::Mutex<Option<Appointment>>>,
+    appointed: Arc<parking_lot::Mutex<Option<Appointment>>>,
 }
 
 impl Secretary {
@@ -94,13 +94,13 @@ impl Secretary {
 
 #[utoipa::path(put, path = "/v1/appointment", request_body = Appointment, responses((status = 200, body = Nothing)))]
 async fn appoint(State(own): State<Secretary>, Json(told): Json<Appointment>) -> Answer<Nothing> {
-    *own.appointed.lock().unwrap() = Some(told);
+    *own.appointed.lock() = Some(told);
     Ok(Json(Nothing {}))
 }
 
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = DirectorStatus)))]
 async fn status(State(own): State<Secretary>) -> Json<DirectorStatus> {
-    let epoch = own.appointed.lock().unwrap().as_ref().map_or(Epoch::ZERO, |told| told.epoch);
+    let epoch = own.appointed.lock().as_ref().map_or(Epoch::ZERO, |told| told.epoch);
     let (phase, stalled, phases) = ("standby".to_owned(), None, vec![]);
     let (copies, degraded) = (vec![], vec![]);
     let (rate, data, checked_unix_ms) = (None, None, None);

@@ -1,9 +1,10 @@
 //! Services that the tests play.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::extract::State;
+use parking_lot::Mutex;
 use plinth_api::config::{ConfigPatch, ConfigPatched, LevelRaised, PatchState, RaiseLevel};
 use plinth_api::director::{Appointment, Dismissal, Status};
 use plinth_api::log::Kept;
@@ -80,17 +81,17 @@ pub(crate) struct Told(Arc<Mutex<Vec<Appointment>>>, Arc<Mutex<Option<Dismissal>
 
 impl Told {
     pub(crate) fn last(&self) -> Option<Appointment> {
-        self.0.lock().unwrap().last().cloned()
+        self.0.lock().last().cloned()
     }
 
     pub(crate) fn dismissal(&self) -> Option<Dismissal> {
-        self.1.lock().unwrap().clone()
+        self.1.lock().clone()
     }
 }
 
 #[utoipa::path(put, path = "/v1/appointment", request_body = Appointment, responses((status = 200, body = Nothing)))]
 async fn appoint(State(told): State<Told>, Json(request): Json<Appointment>) -> Answer<Nothing> {
-    let mut told = told.0.lock().unwrap();
+    let mut told = told.0.lock();
     if told.last().is_some_and(|last| last.epoch != request.epoch) {
         return Err(Failure::new(ErrorCode::Superseded, "one epoch a life"));
     }
@@ -100,7 +101,7 @@ async fn appoint(State(told): State<Told>, Json(request): Json<Appointment>) -> 
 
 #[utoipa::path(put, path = "/v1/dismissal", request_body = Dismissal, responses((status = 200, body = Nothing)))]
 async fn dismiss(State(told): State<Told>, Json(request): Json<Dismissal>) -> Answer<Nothing> {
-    *told.1.lock().unwrap() = Some(request);
+    *told.1.lock() = Some(request);
     Ok(Json(Nothing {}))
 }
 

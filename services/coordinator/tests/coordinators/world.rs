@@ -1,11 +1,12 @@
 //! The cluster around the coordinators: disks, addresses, nodes that report.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::HeaderValue;
+use parking_lot::Mutex;
 use plinth_api::config::{ConfigPatch, ConfigPatched, PATCH_CONFIG};
 use plinth_api::coordinator::{COORDINATED_STATE, CoordinatedState, REPORT, STATUS, Status};
 use plinth_api::foreman::{NodeReport, Worker, WorkerState};
@@ -255,17 +256,17 @@ impl World {
             format_level: Some(FORMAT_LEVEL),
         };
         let on = played.service.node.clone();
-        self.workers.lock().unwrap().insert(played.service.clone(), (worker, on));
+        self.workers.lock().insert(played.service.clone(), (worker, on));
     }
 
     /// From now on the service's node reports it no more.
     pub(crate) fn remove(&self, service: &ServiceRef) {
-        self.workers.lock().unwrap().remove(service);
+        self.workers.lock().remove(service);
     }
 
     /// From now on a node's foreman says that it reads up to this level, or says nothing.
     pub(crate) fn reads(&self, on: usize, level: Option<u32>) {
-        self.reads.lock().unwrap().insert(node(on), level);
+        self.reads.lock().insert(node(on), level);
     }
 
     /// Asks a coordinator once.
@@ -432,7 +433,7 @@ async fn report(
     loop {
         for on in &file.initial_nodes {
             let here: Vec<Worker> = {
-                let workers = workers.lock().unwrap();
+                let workers = workers.lock();
                 let here = workers.values().filter(|(_, node)| node == on);
                 here.map(|(worker, _)| worker.clone()).collect()
             };
@@ -444,7 +445,7 @@ async fn report(
                 kinds: vec![],
                 workers: here,
                 settled: true,
-                format_level: reads.lock().unwrap().get(on).copied().unwrap_or(Some(FORMAT_LEVEL)),
+                format_level: reads.lock().get(on).copied().unwrap_or(Some(FORMAT_LEVEL)),
                 requires_credentials: None,
                 certificate: None,
                 stopping: false,

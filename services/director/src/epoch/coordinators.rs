@@ -2,11 +2,11 @@
 
 use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target};
 use plinth_service::{Context, KnownCoordinators};
 use plinth_types::Epoch;
@@ -57,12 +57,8 @@ impl Coordinators {
         self.known.likely().0
     }
 
-    fn late(&self) -> MutexGuard<'_, Option<(Target, Instant)>> {
-        self.late.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn was_just_late(&self, target: &Target) -> bool {
-        matches!(&*self.late(), Some((late, at)) if late == target && at.elapsed() < COORDINATOR_LIMIT)
+        matches!(&*self.late.lock(), Some((late, at)) if late == target && at.elapsed() < COORDINATOR_LIMIT)
     }
 
     /// Asks one coordinator after the other, beginning with the one that answered last, each within
@@ -200,7 +196,7 @@ impl Coordinators {
             match answer {
                 Err(error) if !is_refusal(&error) => {
                     if error.is_late() {
-                        *self.late() = Some((target.clone(), Instant::now()));
+                        *self.late.lock() = Some((target.clone(), Instant::now()));
                     }
                     last = error;
                 }

@@ -1,8 +1,9 @@
 //! The logs that have failed in an epoch which commits without them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_system_config::Layout;
 use plinth_types::ServiceRef;
 
@@ -11,27 +12,23 @@ use plinth_types::ServiceRef;
 pub(crate) struct FailedLogs(Arc<Mutex<BTreeSet<ServiceRef>>>);
 
 impl FailedLogs {
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<ServiceRef>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a failure, and returns true if the remaining logs have a quorum of every tag.
     pub(crate) fn add(&self, log: &ServiceRef, layout: &Layout<ServiceRef>) -> bool {
-        let mut failed = self.lock();
+        let mut failed = self.0.lock();
         failed.insert(log.clone());
         layout.log_quorums().cover_every_tag(|index| !failed.contains(&layout.logs[index].service))
     }
 
     /// Records that a log responds. Returns true if it had failed.
     pub(crate) fn remove(&self, log: &ServiceRef) -> bool {
-        self.lock().remove(log)
+        self.0.lock().remove(log)
     }
 
     pub(crate) fn contains(&self, service: &ServiceRef) -> bool {
-        self.lock().contains(service)
+        self.0.lock().contains(service)
     }
 
     pub(crate) fn all(&self) -> Vec<ServiceRef> {
-        self.lock().iter().cloned().collect()
+        self.0.lock().iter().cloned().collect()
     }
 }

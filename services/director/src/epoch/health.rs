@@ -2,9 +2,10 @@
 //! coordinators. The rules are in [`plinth_api::node_faults`].
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::director::FaultyNode;
 use plinth_api::foreman::NodeReport;
 use plinth_api::node_faults::{NodeFaults, TestResult};
@@ -55,26 +56,22 @@ impl NodeHealth {
         NodeHealth { origin: Instant::now(), faults: Arc::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, NodeFaults> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn inherit(&self, nodes: &[FaultyNode]) {
-        *self.lock() = NodeFaults::inherit(nodes, self.origin.elapsed());
+        *self.faults.lock() = NodeFaults::inherit(nodes, self.origin.elapsed());
     }
 
     pub(crate) fn hand_over(&self) -> Vec<FaultyNode> {
-        self.lock().hand_over(self.origin.elapsed())
+        self.faults.lock().hand_over(self.origin.elapsed())
     }
 
     /// Records a fault that may not be the node's, and excludes the node if it is not the first.
     pub(crate) fn warn(&self, node: &NodeId, reason: String) {
-        self.lock().warn(node, reason, self.origin.elapsed());
+        self.faults.lock().warn(node, reason, self.origin.elapsed());
     }
 
     pub(crate) fn exclude(&self, node: &NodeId, reason: String) {
         tracing::warn!(%node, reason, "the node is excluded");
-        self.lock().exclude(node, reason, self.origin.elapsed());
+        self.faults.lock().exclude(node, reason, self.origin.elapsed());
     }
 
     /// Excludes a node for a lasting condition, unless it is excluded already. Returns true if it was not.
@@ -91,20 +88,20 @@ impl NodeHealth {
 
     /// Records that an excluded node has ended another epoch, which lengthens its probation.
     pub(crate) fn exclude_again(&self, node: &NodeId) {
-        self.lock().exclude_again(node, self.origin.elapsed());
+        self.faults.lock().exclude_again(node, self.origin.elapsed());
     }
 
     pub(crate) fn readmit(&self, node: &NodeId) {
-        self.lock().readmit(node, self.origin.elapsed());
+        self.faults.lock().readmit(node, self.origin.elapsed());
     }
 
     pub(crate) fn probation(&self, node: &NodeId) -> Duration {
-        self.lock().probation(node)
+        self.faults.lock().probation(node)
     }
 
     /// Records that the fault for which a node has just been warned or excluded was a timeout.
     pub(crate) fn count_timeout(&self, node: &NodeId) {
-        self.lock().count_timeout(node);
+        self.faults.lock().count_timeout(node);
     }
 
     /// Records that these nodes, which have just been excluded, have missed the same time limit. Several nodes at once show
@@ -119,7 +116,7 @@ impl NodeHealth {
     /// double the timeouts once, here and at the coordinators. No node is excluded.
     pub(crate) fn count_late_heartbeats(&self, slow: &BTreeSet<NodeId>) {
         let now = self.origin.elapsed();
-        let mut faults = self.lock();
+        let mut faults = self.faults.lock();
         let known = faults.hand_over(now);
         let mut counted = known.iter().filter(|fault| fault.timeouts > 0).count();
 
@@ -141,37 +138,37 @@ impl NodeHealth {
 
     /// Returns a configured timeout, lengthened after false alarms.
     pub(super) fn timeout_ms(&self, configured_ms: u64, nodes: &Registry) -> u64 {
-        self.lock().timeout_ms(configured_ms, nodes.nodes().count(), self.origin.elapsed())
+        self.faults.lock().timeout_ms(configured_ms, nodes.nodes().count(), self.origin.elapsed())
     }
 
     /// Keeps the timeouts long, because the configured ones would just have ended the epoch.
     pub(crate) fn renew_timeouts(&self) {
-        self.lock().renew_timeouts(self.origin.elapsed());
+        self.faults.lock().renew_timeouts(self.origin.elapsed());
     }
 
     pub(crate) fn forget(&self, node: &NodeId) {
-        self.lock().forget(node);
+        self.faults.lock().forget(node);
     }
 
     /// Records the result of a test. Returns true if the node is readmitted.
     pub(crate) fn tested(&self, node: &NodeId, result: TestResult) -> bool {
-        self.lock().tested(node, result, self.origin.elapsed())
+        self.faults.lock().tested(node, result, self.origin.elapsed())
     }
 
     /// Returns the nodes on probation, to which no log is moved.
     pub(crate) fn excluded(&self) -> BTreeSet<NodeId> {
-        self.lock().excluded().cloned().collect()
+        self.faults.lock().excluded().cloned().collect()
     }
 
     /// Returns the excluded nodes that fail their tests. They get no new storage either.
     pub(crate) fn impaired(&self) -> BTreeSet<NodeId> {
-        self.lock().impaired().cloned().collect()
+        self.faults.lock().impaired().cloned().collect()
     }
 
     /// Returns the nodes that a recovery neither uses nor waits for, unless it needs them: the excluded nodes that do not
     /// report, and as many of the others as the commit path can do without.
     pub(crate) fn avoided(&self, nodes: &Registry) -> BTreeSet<NodeId> {
-        let faults = self.lock();
+        let faults = self.faults.lock();
         let mut avoided = faults.avoided(&running(nodes));
         avoided.extend(faults.excluded().filter(|node| nodes.node(node).is_none()).cloned());
         avoided
@@ -180,7 +177,7 @@ impl NodeHealth {
     /// Describes the notable exclusions, for the status. A node that does not report has a finding of its own.
     pub(crate) fn shortcomings(&self, nodes: &Registry) -> Vec<Shortcoming> {
         let avoided = self.avoided(nodes);
-        let faults = self.lock();
+        let faults = self.faults.lock();
         let running = faults.describe(&avoided).into_iter().filter(|it| nodes.node(it.0).is_some());
         running.map(|(_, shortcoming)| shortcoming).collect()
     }

@@ -1,7 +1,8 @@
 //! The layout as it lives: the recorded one with the processes that fill its places now.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_api::director::{LiveLayout, Placed};
 use plinth_api::layout_updates::LayoutUpdateQuery;
 use plinth_system_config::{Directory, Recorded};
@@ -23,17 +24,13 @@ impl Live {
         Live { layout: watch::Sender::new(None), updates: Arc::default() }
     }
 
-    fn updates(&self) -> MutexGuard<'_, LayoutUpdates> {
-        self.updates.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the encoded update for a follower, or `None` before the layout is recorded.
     pub(crate) fn update(
         &self,
         query: &LayoutUpdateQuery,
     ) -> Option<serde_json::Result<Box<RawValue>>> {
         let layout = self.layout.borrow();
-        Some(self.updates().encode(layout.as_ref()?, query))
+        Some(self.updates.lock().encode(layout.as_ref()?, query))
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<LiveLayout>> {
@@ -42,7 +39,7 @@ impl Live {
 
     /// The layout has been recorded; commits are not accepted yet.
     pub(crate) fn publish(&self, recorded: &Recorded, directory: &Directory) {
-        self.updates().remember(recorded);
+        self.updates.lock().remember(recorded);
         self.layout.send_replace(Some(LiveLayout {
             index: 1,
             accepting_commits: false,
@@ -83,7 +80,7 @@ impl Live {
 
     /// Another configuration is recorded within the epoch.
     pub(crate) fn amend(&self, recorded: &Recorded) {
-        self.updates().remember(recorded);
+        self.updates.lock().remember(recorded);
         self.change(|live| {
             let known = live.directory.drain(..).map(|placed| (placed.service, placed.pid));
             let directory: Directory = known.collect();

@@ -1,9 +1,9 @@
 //! What the director shows: the phases of its recovery, why it waits, and the latest results of the epoch's tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::diagnosis::Blocker;
 use plinth_api::director::{CopyProgress, DataEstimate, PhaseTime, RateStatus, Status};
 use plinth_api::shards::Shards;
@@ -44,10 +44,6 @@ fn ms(duration: Duration) -> u64 {
 }
 
 impl Progress {
-    fn timeline(&self) -> MutexGuard<'_, Timeline> {
-        self.timeline.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Subscribes to the distributor's latest description of the shards.
     pub(crate) fn shards(&self) -> watch::Receiver<Option<Shards>> {
         self.shards.subscribe()
@@ -58,16 +54,16 @@ impl Progress {
     }
 
     pub(crate) fn appointed(&self, epoch: Epoch) {
-        self.timeline().epoch = epoch;
+        self.timeline.lock().epoch = epoch;
     }
 
     pub(crate) fn enter(&self, phase: RecoveryPhase, at: Duration) {
-        self.timeline().phases.push((phase, at, None));
+        self.timeline.lock().phases.push((phase, at, None));
     }
 
     /// The phase that was entered last has ended.
     pub(crate) fn leave(&self, at: Duration) {
-        let mut timeline = self.timeline();
+        let mut timeline = self.timeline.lock();
         timeline.blocker = None;
         if let Some((_, since, took @ None)) = timeline.phases.last_mut() {
             *took = Some(at.saturating_sub(*since));
@@ -76,7 +72,7 @@ impl Progress {
 
     /// Why the phase waits, or that it goes on. Answers the phase if the reason has changed.
     pub(crate) fn stall(&self, blocker: Option<Blocker>) -> Option<RecoveryPhase> {
-        let mut timeline = self.timeline();
+        let mut timeline = self.timeline.lock();
         let has_changed = timeline.blocker != blocker;
         timeline.blocker = blocker;
         timeline.phases.last().filter(|_| has_changed).map(|(phase, ..)| *phase)
@@ -84,40 +80,45 @@ impl Progress {
 
     /// Returns the nodes that the current phase waits for, if it is stalled.
     pub(crate) fn awaited_nodes(&self) -> BTreeSet<NodeId> {
-        self.timeline().blocker.as_ref().map(|blocker| blocker.nodes.clone()).unwrap_or_default()
+        self.timeline
+            .lock()
+            .blocker
+            .as_ref()
+            .map(|blocker| blocker.nodes.clone())
+            .unwrap_or_default()
     }
 
     pub(crate) fn has_entered(&self, phase: RecoveryPhase) -> bool {
-        self.timeline().phases.iter().any(|(entered, ..)| *entered == phase)
+        self.timeline.lock().phases.iter().any(|(entered, ..)| *entered == phase)
     }
 
     pub(crate) fn data(&self) -> Option<DataEstimate> {
-        self.timeline().data
+        self.timeline.lock().data
     }
 
     pub(crate) fn show_data(&self, data: DataEstimate) {
-        self.timeline().data = Some(data);
+        self.timeline.lock().data = Some(data);
     }
 
     /// Shows the damaged replicas, and when the check last finished a pass.
     pub(crate) fn show_check(&self, damage: Vec<Shortcoming>, checked_unix_ms: Option<u64>) {
-        let mut timeline = self.timeline();
+        let mut timeline = self.timeline.lock();
         (timeline.damage, timeline.checked_unix_ms) = (damage, checked_unix_ms);
     }
 
     /// How many transactions may begin.
     pub(crate) fn rate(&self, rate: RateStatus) {
-        self.timeline().rate = Some(rate);
+        self.timeline.lock().rate = Some(rate);
     }
 
     /// Shows the disks that have too little free space.
     pub(crate) fn show_disks(&self, disks: Vec<Shortcoming>) {
-        self.timeline().disks = disks;
+        self.timeline.lock().disks = disks;
     }
 
     /// How far the copies are, and where copies are lacking. What has changed is logged.
     pub(crate) fn show_copies(&self, copies: Vec<CopyProgress>, lacking: Vec<Shortcoming>) {
-        let mut timeline = self.timeline();
+        let mut timeline = self.timeline.lock();
         if timeline.redundancy != lacking {
             if lacking.is_empty() {
                 tracing::info!("every copy is there");
@@ -131,11 +132,11 @@ impl Progress {
 
     /// Shows for the rest of the epoch that a storage has discarded commits. Returns false if that was shown already.
     pub(crate) fn show_loss(&self, storage: StoreId, loss: Shortcoming) -> bool {
-        self.timeline().losses.insert(storage, loss).is_none()
+        self.timeline.lock().losses.insert(storage, loss).is_none()
     }
 
     pub(crate) fn status(&self) -> Status {
-        let timeline = self.timeline();
+        let timeline = self.timeline.lock();
         let phase = timeline.phases.last().map_or(STANDBY, |(phase, ..)| phase.as_str());
         let others = timeline.redundancy.iter().chain(&timeline.disks).chain(&timeline.damage);
         let shortcomings: Vec<_> = others.chain(timeline.losses.values()).cloned().collect();
@@ -164,7 +165,7 @@ impl Progress {
 
     /// The phases that have ended.
     pub(crate) fn durations(&self) -> Vec<PhaseDuration> {
-        let timeline = self.timeline();
+        let timeline = self.timeline.lock();
         let ended = timeline.phases.iter().filter_map(|(name, _, took)| {
             Some(PhaseDuration { name: *name, duration_ms: ms((*took)?) })
         });

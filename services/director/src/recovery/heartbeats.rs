@@ -1,9 +1,10 @@
 //! Tells a silent process from a silent node, and both from a director that is cut off, by the other components' heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_types::{NodeId, ServiceRef};
 use tokio::time::Instant;
 
@@ -19,12 +20,8 @@ impl Heartbeats {
         Heartbeats(Arc::new(Mutex::new(nodes.map(|node| (node.clone(), now)).collect())))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn record(&self, node: &NodeId) {
-        if let Some(last) = self.lock().get_mut(node) {
+        if let Some(last) = self.0.lock().get_mut(node) {
             *last = Instant::now();
         }
     }
@@ -32,7 +29,7 @@ impl Heartbeats {
     /// Returns the cause for ending the epoch, once `service` has been silent for `silence`. `own` is the director's node.
     pub(super) fn explain(&self, own: &NodeId, service: &ServiceRef, silence: Duration) -> Fatal {
         // Components that fell silent together reach their timeouts up to one heartbeat apart.
-        let heard = self.lock();
+        let heard = self.0.lock();
         let quiet = heard.iter().filter(|(_, last)| last.elapsed() > silence / 2);
         let quiet: BTreeSet<&NodeId> = quiet.map(|(node, _)| node).collect();
         let remote: BTreeSet<&NodeId> = heard.keys().filter(|node| *node != own).collect();

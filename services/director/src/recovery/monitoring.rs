@@ -10,11 +10,12 @@
 //! Earlier phases also depend on the components, and run under [`guard`].
 
 use std::future::{Future, pending};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::future::select_all;
+use parking_lot::Mutex;
 use plinth_api::commit_proxy::Peer;
 use plinth_api::{Target, log};
 use plinth_service::{MonitorEnd, watch};
@@ -175,7 +176,7 @@ impl Monitor {
             health.renew_timeouts();
         }
 
-        let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut late = self.late.lock();
         let slow = late.record(&self.component.service.node, gap, configured, Instant::now());
         if !slow.is_empty() {
             health.count_late_heartbeats(&slow);

@@ -5,8 +5,8 @@ mod answers;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use axum::Router;
@@ -16,6 +16,7 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Method, StatusCode, Uri};
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::common::MonitorLine;
 use plinth_api::coordinator::{Appointed, EpochEnded};
 use plinth_api::foreman::{CreateWorker, NodeReport, Worker, WorkerState};
@@ -118,7 +119,7 @@ impl Neighbours {
     }
 
     pub(crate) fn world(&self) -> MutexGuard<'_, World> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     pub(crate) fn coordinators(&self) -> Vec<Target> {

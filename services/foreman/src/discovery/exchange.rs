@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::common::INFO;
 use plinth_api::coordinator::BOOTSTRAP;
 use plinth_api::{CallError, Endpoint, ErrorCode, Nothing, Target};
@@ -581,7 +582,7 @@ impl Exchange {
     }
 
     fn lock(&self) -> MutexGuard<'_, Knowledge> {
-        self.knowledge.lock().unwrap_or_else(PoisonError::into_inner)
+        self.knowledge.lock()
     }
 }
 

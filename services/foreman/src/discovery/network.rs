@@ -6,12 +6,13 @@
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use plinth_runtime::{Listener, Network, Runtime, Stream};
 use plinth_store::Disk;
 use plinth_types::NodeId;
@@ -38,7 +39,7 @@ struct HostTable {
 
 impl HostTable {
     fn host_of(&self, node: &NodeId) -> Option<String> {
-        let (read_at, hosts) = &mut *self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let (read_at, hosts) = &mut *self.cached.lock();
         if read_at.is_none_or(|at| at.elapsed() >= REFRESH) {
             *read_at = Some(Instant::now());
             // A failed read, as when the process is out of file descriptors, leaves the last contents in use.

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use plinth_api::ErrorCode;
 use plinth_api::users::TOKEN_PREFIX;
 use plinth_client::Topology;
@@ -96,7 +97,7 @@ impl Users {
     }
 
     fn table(&self, topology: &Topology) -> Arc<Table> {
-        let mut held = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.table.lock();
         let stamp = topology.live.recorded.config.stamp();
         match &*held {
             Some(table) if table.of == stamp => Arc::clone(table),

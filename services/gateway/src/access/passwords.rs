@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
@@ -50,15 +50,15 @@ struct Attempts {
 }
 
 /// A queue for each key. Every waiting request holds a reference to its queue, so the references count the requests.
-struct Queues<K, V>(std::sync::Mutex<BTreeMap<K, Arc<Mutex<V>>>>);
+struct Queues<K, V>(parking_lot::Mutex<BTreeMap<K, Arc<Mutex<V>>>>);
 
 impl<K: Ord, V: Default> Queues<K, V> {
     fn new() -> Queues<K, V> {
-        Queues(std::sync::Mutex::new(BTreeMap::new()))
+        Queues(parking_lot::Mutex::new(BTreeMap::new()))
     }
 
     fn join(&self, key: K, max_waiting: usize) -> Result<Arc<Mutex<V>>, Failure> {
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.0.lock();
         if queues.len() >= REMEMBERED {
             queues.retain(|_, queue| Arc::strong_count(queue) > 1);
         }
@@ -276,7 +276,7 @@ mod tests {
         for key in 1..=REMEMBERED {
             queues.join(key, 2).unwrap();
         }
-        assert_eq!(queues.0.lock().unwrap().len(), 2);
+        assert_eq!(queues.0.lock().len(), 2);
         assert_eq!(queues.join(0, 2).unwrap_err().0.code, ErrorCode::Overloaded);
 
         drop(waiting);

@@ -9,10 +9,11 @@ mod meter;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::ErrorCode;
 use plinth_client::{CommitObserver, Database};
 use plinth_runtime::{Runtime, Scope};
@@ -95,17 +96,13 @@ impl Quotas {
         quotas
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<UserName, (Arc<Quota>, Stamp)>> {
-        self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a user's quota, if it has one. A change of the limit or of the write grants discards its measurement.
     pub(super) fn of(
         &self,
         config: &SystemConfig<ServiceRef>,
         name: &UserName,
     ) -> Option<Arc<Quota>> {
-        let mut by_user = self.lock();
+        let mut by_user = self.by_user.lock();
         if let Some((quota, stamp)) = by_user.get(name)
             && *stamp >= config.stamp()
         {
@@ -142,12 +139,16 @@ impl Quotas {
 
     /// Returns all quotas, in the order of their users' names.
     pub(crate) fn all(&self) -> Vec<(UserName, Arc<Quota>)> {
-        self.lock().iter().map(|(name, (quota, _))| (name.clone(), Arc::clone(quota))).collect()
+        self.by_user
+            .lock()
+            .iter()
+            .map(|(name, (quota, _))| (name.clone(), Arc::clone(quota)))
+            .collect()
     }
 
     /// Returns the number of users that this gateway has found full.
     pub(crate) fn count_full(&self) -> u32 {
-        self.lock().values().map(|(quota, _)| u32::from(quota.is_full())).sum()
+        self.by_user.lock().values().map(|(quota, _)| u32::from(quota.is_full())).sum()
     }
 
     /// Estimates the keys and values of every user, with or without a quota. Users that cannot be estimated in a few
@@ -163,7 +164,8 @@ impl Quotas {
     fn current(&self, config: &KnownConfig) -> Vec<Arc<Quota>> {
         let Some(topology) = config.peek() else { return Vec::new() };
         let config = &topology.live.recorded.config;
-        self.lock()
+        self.by_user
+            .lock()
             .retain(|name, (_, stamp)| *stamp > config.stamp() || config.users.contains_key(name));
         config.users.keys().filter_map(|name| self.of(config, name)).collect()
     }
@@ -220,13 +222,13 @@ impl Charge {
 
 impl CommitObserver for Charge {
     fn set_doubt(&self, until: Option<Version>) {
-        *self.doubt.lock().unwrap_or_else(PoisonError::into_inner) = until;
+        *self.doubt.lock() = until;
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let doubt = *self.doubt.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let doubt = *self.doubt.get_mut();
         match faults::on_doubt(&self.quota.shared.runtime, doubt) {
             Some(until) if self.bytes > 0 => {
                 let write = LateWrite { quota: Arc::clone(&self.quota), bytes: self.bytes, until };
@@ -240,7 +242,7 @@ impl Drop for Charge {
 
 impl Quota {
     fn end_write(&self, bytes: u64) {
-        let mut ledger = self.ledger();
+        let mut ledger = self.ledger.lock();
         ledger.end_write(bytes);
         let is_measuring = ledger.is_measuring();
         drop(ledger);
@@ -251,22 +253,18 @@ impl Quota {
         }
     }
 
-    fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn gateways(&self) -> u64 {
         self.shared.gateways.load(Ordering::Relaxed)
     }
 
     /// Returns the result of the last measurement.
     pub(crate) fn stored(&self) -> Option<Stored> {
-        self.ledger().stored()
+        self.ledger.lock().stored()
     }
 
     /// Returns true if the last measurement has found no free space.
     pub(crate) fn is_full(&self) -> bool {
-        self.ledger().is_full()
+        self.ledger.lock().is_full()
     }
 
     /// Returns the number of writes that this gateway has refused.
@@ -279,7 +277,7 @@ impl Quota {
         let bytes = faults::on_charging(&self.shared.runtime, bytes);
         let now = Instant::now();
 
-        let mut ledger = self.ledger();
+        let mut ledger = self.ledger.lock();
         let must_measure =
             ledger.is_running_low(self.gateways(), now) && ledger.begin_measurement(now);
         let is_charged = ledger.try_charge(bytes, self.gateways());
@@ -369,7 +367,7 @@ impl Quota {
     /// Returns the ledger's verdict, and starts the measurement for which the write must wait.
     fn judge(self: &Arc<Self>, growth: Growth, asked: Instant) -> Verdict {
         let now = Instant::now();
-        let mut ledger = self.ledger();
+        let mut ledger = self.ledger.lock();
         let verdict = ledger.judge(growth, self.gateways(), asked, now);
         let must_measure =
             verdict == Verdict::Wait && ledger.is_outdated(asked) && ledger.begin_measurement(now);
@@ -387,7 +385,7 @@ impl Quota {
         let limit = self.terms.limit;
 
         // Findings name nobody, so only the log can tell later who was full.
-        let mut logged_at = self.logged_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged_at = self.logged_at.lock();
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
             *logged_at = Some(Instant::now());
             tracing::warn!(user = %name, limit, refusals, "a storage quota refuses writes");
@@ -407,7 +405,7 @@ impl Quota {
     }
 
     fn begin_if_due(&self, now: Instant) -> bool {
-        let mut ledger = self.ledger();
+        let mut ledger = self.ledger.lock();
         ledger.is_due(now) && ledger.begin_measurement(now)
     }
 
@@ -431,7 +429,7 @@ impl Quota {
         }
 
         let was_full = self.is_full();
-        self.ledger().end_measurement(result, Instant::now());
+        self.ledger.lock().end_measurement(result, Instant::now());
         self.changed.notify_waiters();
 
         if self.is_full() && !was_full {

@@ -5,11 +5,12 @@
 //! provider sign with a new key as soon as it has published it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::{RwLock, RwLockReadGuard};
 use plinth_api::ErrorCode;
 use plinth_api::issuers::KeyReport;
 use plinth_jwt::{IssuerKeys, KeyError, KeyRing, KeySet, TokenError, TokenUser};
@@ -147,7 +148,7 @@ impl SignedTokens {
     /// Returns the state for the newest configuration. A watch may notice a change before the follower task does, and
     /// must not be checked against the old issuers.
     fn current(&self) -> RwLockReadGuard<'_, State> {
-        let read = || self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let read = || self.state.read();
         let stamp = self.config.peek().map(|it| it.live.recorded.config.stamp());
         if read().stamp != stamp {
             self.configure();
@@ -155,13 +156,9 @@ impl SignedTokens {
         read()
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn configure(&self) {
         // Read the topology under the lock, so that concurrent callers can't apply an older one last.
-        let mut state = self.write();
+        let mut state = self.state.write();
         let Some(topology) = self.config.peek() else { return };
         let config = &topology.live.recorded.config;
         state.stamp = Some(config.stamp());
@@ -198,7 +195,7 @@ impl SignedTokens {
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 tracing::warn!(issuer, error, "keeping the issuer's previous keys");
             }
-            self.write().ring.record_fetch(&issuer, &source, result);
+            self.state.write().ring.record_fetch(&issuer, &source, result);
             waiters.clear();
 
             let pause = if error.is_some() { RETRY_INTERVAL } else { REFRESH_INTERVAL };

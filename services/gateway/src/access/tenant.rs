@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use plinth_api::ErrorCode;
 use plinth_runtime::Runtime;
 use plinth_service::{Failure, KnownUser};
@@ -85,7 +86,7 @@ struct AccountUsage {
 
 impl Account {
     fn usage(&self) -> MutexGuard<'_, AccountUsage> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock()
     }
 
     /// Counts a request, and returns how long it must wait.
@@ -320,8 +321,7 @@ impl Tenants {
         }
         let Some(known) = user else { return client.map_or(Tenant::NONE, Tenant::connection) };
 
-        let found =
-            self.users.read().unwrap_or_else(PoisonError::into_inner).get(&known.name).cloned();
+        let found = self.users.read().get(&known.name).cloned();
         let tenant = found.unwrap_or_else(|| self.add(&known.name));
         tenant.set_limits(&known.user);
         tenant
@@ -339,19 +339,19 @@ impl Tenants {
     /// Returns the load of every current user that has sent a request.
     pub(crate) fn loads(&self) -> BTreeMap<UserName, UserLoad> {
         self.forget_removed();
-        let users = self.users.read().unwrap_or_else(PoisonError::into_inner);
+        let users = self.users.read();
         users.iter().map(|(name, tenant)| (name.clone(), tenant.load())).collect()
     }
 
     fn add(&self, name: &UserName) -> Tenant {
         self.forget_removed();
-        let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.users.write();
         users.entry(name.clone()).or_insert_with(|| Tenant::user(name)).clone()
     }
 
     fn forget_removed(&self) {
         // The configuration is read under the lock, so it is no older than any user in the map.
-        let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
+        let mut users = self.users.write();
         if let Some(topology) = self.config.peek() {
             users.retain(|name, _| topology.live.recorded.config.users.contains_key(name));
         }

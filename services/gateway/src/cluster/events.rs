@@ -1,8 +1,8 @@
 //! Reads the history of events from the system shard, and keeps the latest ones for an outage.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::events::{ClusterEvent, ClusterEvents};
 use plinth_client::{ClientError, RangeOptions};
 
@@ -21,7 +21,7 @@ impl EventCache {
     pub(super) async fn refresh(&self, readiness: &Readiness) -> bool {
         let read = read_events(readiness, None, CACHED_EVENTS, |_| true, REFRESH_TIMEOUT).await;
         let Ok(ClusterEvents { events, .. }) = read else { return false };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = events;
+        *self.0.lock() = events;
         true
     }
 
@@ -32,7 +32,7 @@ impl EventCache {
         limit: usize,
         matches: impl Fn(&ClusterEvent) -> bool,
     ) -> ClusterEvents {
-        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = self.0.lock();
         let older = events.iter().filter(|event| before.is_none_or(|id| event.id.as_str() < id));
         first_page(older.filter(|event| matches(event)).cloned().collect(), limit)
     }

@@ -1,8 +1,8 @@
 //! A value that is looked up on demand, with a bound on the load that callers can put on the control plane.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The result of the last lookup. Only one lookup runs at a time, and the callers that arrive meanwhile share the next.
@@ -15,7 +15,7 @@ pub(crate) struct Lookup<T> {
 
 impl<T: Clone> Lookup<T> {
     fn lock(&self) -> MutexGuard<'_, T> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock()
     }
 
     /// Returns the last result without waiting, however old it is.

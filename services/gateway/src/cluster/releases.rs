@@ -5,10 +5,10 @@
 //! fields that it does not know. A process never changes its release, so each is asked only until it has responded once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::common::INFO;
 use plinth_api::diagnosis::NodeReleases;
 use plinth_api::foreman::{NodeReport, WorkerState};
@@ -85,7 +85,7 @@ impl ReleaseCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Incarnation, Lookup>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,8 +4,8 @@
 //! the gateway's memory, and therefore outlasts recoveries and the nodes that it describes. A node takes 12 kB.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use plinth_api::resources::{NodeResources, NodeSeries, ResourceHistory};
 use plinth_types::NodeId;
 use tokio::time::Instant;
@@ -26,13 +26,13 @@ impl ResourceRecorder {
     }
 
     pub(super) fn record(&self, node: &NodeId, resources: &NodeResources) {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock();
         samples.advance(self.interval());
         samples.add(node, resources);
     }
 
     pub(crate) fn history(&self) -> ResourceHistory {
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock();
         samples.advance(self.interval());
         ResourceHistory { interval_ms: HOUR_INTERVAL_MS, nodes: samples.series() }
     }

@@ -3,9 +3,9 @@
 //! The coordinators time recoveries too, but that clock begins again when they restart, and a coordinator that is still
 //! starting has none.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The time in which the coordinators elect a leader, or found a new group, if they can do so by themselves.
@@ -18,7 +18,7 @@ pub(crate) struct StallClock(Mutex<Option<Instant>>);
 impl StallClock {
     /// Records an observation, and returns true if no epoch has been ready for longer than an election takes.
     pub(super) fn observe(&self, is_epoch_ready: bool) -> bool {
-        let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.0.lock();
         *since = (!is_epoch_ready).then(|| since.unwrap_or_else(Instant::now));
         since.is_some_and(|since| since.elapsed() >= ELECTION_TIMEOUT)
     }

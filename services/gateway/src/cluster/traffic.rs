@@ -4,10 +4,11 @@
 //! requests of a gateway that has died, up to the time of the last copy.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
+use parking_lot::Mutex;
 use plinth_api::diagnosis::{TRAFFIC, Traffic, TrafficQuery, TrafficSample};
 use plinth_api::foreman::NodeReport;
 use plinth_api::{Target, coordinator};
@@ -113,7 +114,7 @@ impl TrafficHistory {
             loop {
                 sleep(Duration::from_millis(INTERVAL_MS)).await;
                 let (now, totals) = (Instant::now(), Totals::of(&metrics));
-                let mut windows = shared.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut windows = shared.lock();
                 windows.iter_mut().for_each(|window| window.advance(now, &totals));
             }
         }));
@@ -122,7 +123,7 @@ impl TrafficHistory {
 
     /// Returns this gateway's own samples, with its number of open `watches`.
     pub(crate) fn local(&self, hour: bool, watches: u64) -> Traffic {
-        let windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let windows = self.windows.lock();
         let Window { interval_ms, samples, .. } = &windows[usize::from(hour)];
         Traffic {
             gateways: 1,
@@ -148,7 +149,7 @@ impl TrafficHistory {
             sum.gateways += 1;
             sum.watches += watches;
         }
-        let copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
+        let copies = self.copies.lock();
         let capacity = if hour { HOUR_SAMPLES } else { SAMPLES };
         copies[usize::from(hour)].add_to(&mut sum, capacity, Instant::now());
         sum
@@ -177,7 +178,7 @@ impl TrafficHistory {
         let traffic = self.context.peers().call(&target, &TRAFFIC, &query, None, ASK).await.ok()?;
 
         let watches = traffic.watches;
-        let mut copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut copies = self.copies.lock();
         copies[usize::from(hour)].insert(gateway.clone(), traffic, Instant::now());
         Some(watches)
     }

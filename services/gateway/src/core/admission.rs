@@ -1,8 +1,9 @@
 //! Holds writes back before a stop, so that none is acknowledged after the backup's last upload.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 /// How long the gate stays closed. If the gateway has not stopped by then, it serves writes again.
@@ -22,12 +23,8 @@ pub(crate) struct WritePermit {
 }
 
 impl WriteGate {
-    fn closed_until(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.closed_until.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn is_closed(&self) -> bool {
-        self.closed_until().is_some_and(|until| Instant::now() < until)
+        self.closed_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
     pub(crate) fn enter(&self) -> Option<WritePermit> {
@@ -39,7 +36,7 @@ impl WriteGate {
     /// Refuses new writes, and waits for at most `limit` for those in flight. Returns false if some remain.
     pub(crate) async fn close(&self, limit: Duration) -> bool {
         let now = Instant::now();
-        *self.closed_until() = Some(now + CLOSED_FOR);
+        *self.closed_until.lock() = Some(now + CLOSED_FOR);
         while Arc::strong_count(&self.in_flight) > 1 {
             if now.elapsed() >= limit {
                 return false;

@@ -4,8 +4,8 @@
 //! a version never changes. If other gateways served the pages in between, only the keys of those pages are counted.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use plinth_types::{Key, KeyRange, Version};
 
 /// Counts that are remembered. Each has two keys of at most 10 kB.
@@ -25,12 +25,8 @@ struct Entries {
 }
 
 impl Counts {
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn remember(&self, version: Version, range: KeyRange, count: u64) {
-        let (mut entries, position) = (self.lock(), (version, range.to, range.from));
+        let (mut entries, position) = (self.0.lock(), (version, range.to, range.from));
         if entries.counts.insert(position.clone(), count).is_none() {
             entries.ages.push_back(position);
         }
@@ -44,7 +40,7 @@ impl Counts {
     /// Returns the start and count of the smallest known range that contains `range` and has the same end.
     pub(super) fn nearest(&self, version: Version, range: &KeyRange) -> Option<(Key, u64)> {
         let position = |from| (version, range.to.clone(), from);
-        let entries = self.lock();
+        let entries = self.0.lock();
         let mut before =
             entries.counts.range(position(Key::default())..=position(range.from.clone()));
         before.next_back().map(|((.., from), count)| (from.clone(), *count))

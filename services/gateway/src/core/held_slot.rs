@@ -1,6 +1,6 @@
 //! A running write's slot in the write queue.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use super::write_queue::WriteSlot;
 
@@ -18,7 +18,7 @@ impl<'a> HeldSlot<'a> {
 
     /// [Finishes](WriteSlot::finish) the slot, unless that has been done.
     pub(crate) fn finish(&self) {
-        let slot = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let slot = self.0.lock().take();
         WriteSlot::finish(slot);
     }
 }

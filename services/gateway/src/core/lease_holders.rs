@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use plinth_api::leases::LeaseId;
 use plinth_system_config::Permission;
 use plinth_types::KeyRange;
@@ -39,11 +39,11 @@ pub(super) struct KnownHolders(Mutex<BTreeSet<(LeaseId, u64)>>);
 
 impl KnownHolders {
     pub(super) fn contains(&self, holder: &Holder, id: LeaseId) -> bool {
-        self.lock().contains(&(id, holder.fingerprint))
+        self.0.lock().contains(&(id, holder.fingerprint))
     }
 
     pub(super) fn insert(&self, holder: &Holder, ids: &[LeaseId]) {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         if entries.len() >= CAPACITY {
             entries.clear();
         }
@@ -51,13 +51,9 @@ impl KnownHolders {
     }
 
     pub(super) fn remove(&self, holder: &Holder, ids: &[LeaseId]) {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         for id in ids {
             entries.remove(&(*id, holder.fingerprint));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<(LeaseId, u64)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,11 +10,12 @@
 //! The reservation of a read also carries its deadline, so that the waits for memory and the reads between them end
 //! within one time limit.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::ErrorCode;
 use plinth_client::timeline::Stage;
 use plinth_service::{Failure, StallPolicy, Urgency};
@@ -213,7 +214,7 @@ impl Outgoing {
     }
 
     fn budgets(&self) -> MutexGuard<'_, Vec<(Pool, bool)>> {
-        self.budgets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.budgets.lock()
     }
 
     /// Resizes `reservation` to an encoded message, and keeps it until the last part of the result is dropped.

@@ -12,11 +12,12 @@
 //! Resolvers can check that for five seconds, which covers the short TTLs that such a pause endangers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::ErrorCode;
 use plinth_client::{ClientError, Database, Lease, LeaseId, Transaction, Ttl};
 use plinth_runtime::Scope;
@@ -155,7 +156,7 @@ async fn collect(queue: &mut mpsc::Receiver<Request>) -> Option<Vec<Request>> {
 
 impl Renewer {
     fn known(&self) -> MutexGuard<'_, KnownLeases> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     async fn serve(&self, mut batch: Vec<Request>) {

@@ -4,10 +4,11 @@
 //! budget many times over, and the others would wait until each of them had been disconnected in turn.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::memory::{Outgoing, Reservation, ResponseBudget};
 
@@ -26,7 +27,7 @@ struct Holder(Arc<SharedMessage>);
 
 impl SharedMessages {
     fn messages(&self) -> MutexGuard<'_, BTreeMap<Bytes, Weak<SharedMessage>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns bytes equal to `encoded`, which count against `budget` once however many responses hold them. They are

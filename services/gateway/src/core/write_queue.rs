@@ -21,9 +21,9 @@ mod trend;
 mod window;
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::ErrorCode;
 use plinth_client::timeline::{self, Stage};
 use plinth_service::Failure;
@@ -97,7 +97,7 @@ impl WriteQueue {
     }
 
     fn scheduler(&self) -> MutexGuard<'_, Scheduler> {
-        self.scheduler.lock().unwrap_or_else(PoisonError::into_inner)
+        self.scheduler.lock()
     }
 
     /// Waits until a write may begin. Run the write in the same timeline, and [finish](WriteSlot::finish) the slot

@@ -2,12 +2,13 @@
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::ErrorCode;
 use plinth_client::Topology;
 use plinth_etcd::{Message, RangeRequest, ResponseHeader, Status};
@@ -133,13 +134,12 @@ impl Call {
         if let Ok(principal) = &result {
             self.0.tenant.get_or_init(|| principal.tenant().clone());
         }
-        *self.0.arrival.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((result, Instant::now()));
+        *self.0.arrival.lock() = Some((result, Instant::now()));
     }
 
     /// Returns the result of [`Call::identify`] once, if it is recent.
     fn take_arrival(&self) -> Option<Result<Principal, Error>> {
-        let (result, at) = self.0.arrival.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let (result, at) = self.0.arrival.lock().take()?;
         (at.elapsed() < RECENT_CHECK).then_some(result)
     }
 
@@ -435,7 +435,7 @@ impl Call {
     }
 
     fn reservations(&self) -> MutexGuard<'_, Vec<Reservation>> {
-        self.0.reservations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.reservations.lock()
     }
 
     /// Returns true if the client prefers an error to waiting while the gateway cannot reach the cluster.

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const KEY: &[u8] = b"health";
@@ -22,7 +22,7 @@ pub(super) struct HealthChecks(Mutex<BTreeMap<SocketAddr, Instant>>);
 impl HealthChecks {
     pub(super) fn note_read(&self, connection: SocketAddr, key: &[u8]) {
         if key == KEY {
-            let mut checks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut checks = self.0.lock();
             checks.retain(|_, began| began.elapsed() < DURATION);
             checks.insert(connection, Instant::now());
         }
@@ -30,7 +30,7 @@ impl HealthChecks {
 
     /// Returns true if a list of alarms on this connection completes a check.
     pub(super) fn finish(&self, connection: SocketAddr) -> bool {
-        let began = self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&connection);
+        let began = self.0.lock().remove(&connection);
         began.is_some_and(|began| began.elapsed() < DURATION)
     }
 }

@@ -2,11 +2,12 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, ready};
 use http::{Request, Response};
+use parking_lot::Mutex;
 use plinth_runtime::Stream;
 use plinth_service::{
     Handler, Peer, PeerCertificate, Port, PortServer, PortSettings, RequestBody, SharedShell,
@@ -149,7 +150,7 @@ fn handshake(tls: Option<ClientCertificates>) -> plinth_service::Handshake {
     Box::new(move |stream, from| {
         let refusals = Arc::clone(&refusals);
         let report = move |refusal: &Refusal| {
-            refusals.lock().unwrap_or_else(PoisonError::into_inner).record(from, refusal);
+            refusals.lock().record(from, refusal);
         };
         let tls = tls.clone();
 

@@ -7,8 +7,9 @@
 //! Only the Txn whose turn it is reserves the keys at the commit proxies, so their queues have one entry per gateway.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_types::Key;
 use tokio::sync::OwnedMutexGuard;
 
@@ -39,7 +40,7 @@ pub(super) struct Turn<'a> {
 
 impl Turns {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Queue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Waits for a turn on `keys`. They must be ascending, so that two transactions cannot wait for each other.

@@ -3,8 +3,9 @@
 //! The keys of one page were changed at scattered times, so they lead to many chunks, and the next page leads to the same ones.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_types::{Tag, Version};
 
 use super::chunk::Chunk;
@@ -26,22 +27,18 @@ struct Cached {
 pub(crate) struct ChunkCache(Mutex<Cached>);
 
 impl ChunkCache {
-    fn lock(&self) -> MutexGuard<'_, Cached> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Frees the memory, which would otherwise hold expired chunks indefinitely.
     pub(super) fn clear(&self) {
-        *self.lock() = Cached::default();
+        *self.0.lock() = Cached::default();
     }
 
     pub(super) fn get(&self, id: ChunkId) -> Option<Arc<Chunk>> {
-        self.lock().chunks.get(&id).map(|(chunk, _)| Arc::clone(chunk))
+        self.0.lock().chunks.get(&id).map(|(chunk, _)| Arc::clone(chunk))
     }
 
     /// Returns a tag's first chunk with a change at `version` or later.
     pub(super) fn first_from(&self, writer: Tag, version: Version) -> Option<Arc<Chunk>> {
-        let cached = self.lock();
+        let cached = self.0.lock();
         let ((tag, ..), (chunk, from)) = cached.chunks.range((writer, version, 0)..).next()?;
         (*tag == writer && *from <= version).then(|| Arc::clone(chunk))
     }
@@ -54,7 +51,7 @@ impl ChunkCache {
         from: Version,
         limit: usize,
     ) -> Arc<Chunk> {
-        let Cached { chunks, order, bytes } = &mut *self.lock();
+        let Cached { chunks, order, bytes } = &mut *self.0.lock();
         while *bytes > limit
             && let Some((oldest, _)) = order.pop_front().and_then(|id| chunks.remove(&id))
         {

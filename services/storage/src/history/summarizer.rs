@@ -2,8 +2,9 @@
 //! the segments of earlier releases too.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_store::{Reader, StoreError};
 use plinth_types::{KeyRange, Tag, Version};
 
@@ -39,10 +40,6 @@ pub struct Summarizer {
 }
 
 impl Summarizer {
-    fn cache(&self) -> MutexGuard<'_, VecDeque<(SegmentPart, Arc<Summary>)>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the summary of all changes up to the plan's version. Blocks. A segment that cannot be read counts as having
     /// changed every key, so that damage does not keep it from expiring.
     #[must_use]
@@ -73,7 +70,7 @@ impl Summarizer {
             let is_near_end = part.last.0 - after.0 < (part.last.0 - part.first.0) / 16;
             let summary = self.cached(part).or_else(|| {
                 (!is_near_end && std::mem::take(&mut may_read)).then_some(())?;
-                let _turn = self.skipping.lock().unwrap_or_else(PoisonError::into_inner);
+                let _turn = self.skipping.lock();
                 self.segment(store, plan, part, &mut plan.read_limit.clone()).ok()?
             });
 
@@ -88,7 +85,8 @@ impl Summarizer {
     }
 
     fn cached(&self, part: SegmentPart) -> Option<Arc<Summary>> {
-        self.cache()
+        self.cache
+            .lock()
             .iter()
             .find(|(cached, _)| *cached == part)
             .map(|(_, summary)| Arc::clone(summary))
@@ -100,7 +98,7 @@ impl Summarizer {
         let covers = |it: &SegmentPart| {
             (it.writer, it.first) == (part.writer, part.first) && it.last >= part.last
         };
-        self.cache().iter().find(|(cached, _)| covers(cached)).map(|(_, it)| Arc::clone(it))
+        self.cache.lock().iter().find(|(cached, _)| covers(cached)).map(|(_, it)| Arc::clone(it))
     }
 
     /// Returns the summary of one segment, or `None` if reading it would exceed the limit.
@@ -130,7 +128,7 @@ impl Summarizer {
 
         let summary = Arc::new(summary);
         if plan.will_repeat || part.writer != plan.tag {
-            let mut cache = self.cache();
+            let mut cache = self.cache.lock();
             cache.truncate(CACHED_SEGMENTS - 1);
             cache.push_front((part, Arc::clone(&summary)));
         }

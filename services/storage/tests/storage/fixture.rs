@@ -1,10 +1,11 @@
 //! Logs that hold what a test puts into them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use parking_lot::Mutex;
 use plinth_api::log::{
     Entry, Generation, PopRequest, PullAnswer, PullQuery, SharedPull, SharedPullAnswer,
     TagMutations,
@@ -24,7 +25,7 @@ pub(crate) struct Marks(Mutex<Vec<String>>);
 
 impl Marks {
     pub(crate) fn of(&self, mark: &str) -> usize {
-        self.0.lock().unwrap().iter().filter(|passed| *passed == mark).count()
+        self.0.lock().iter().filter(|passed| *passed == mark).count()
     }
 }
 
@@ -34,7 +35,7 @@ impl Faults for Marks {
     }
 
     fn passed(&self, mark: &dyn std::fmt::Display) {
-        self.0.lock().unwrap().push(mark.to_string());
+        self.0.lock().push(mark.to_string());
     }
 }
 

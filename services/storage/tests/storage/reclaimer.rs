@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use plinth_runtime::Runtime;
 use plinth_storage::large_values::ValueStore;
 use plinth_storage::reclaimer::{Reclaimer, Round};
@@ -31,7 +32,7 @@ struct Probe {
 
 impl Probe {
     fn check(&self, table: Table) -> Result<(), StoreError> {
-        if *self.unreadable.lock().unwrap() == Some(table) {
+        if *self.unreadable.lock() == Some(table) {
             return Err(StoreError::Io { path: table.into(), detail: "input/output error".into() });
         }
         Ok(())
@@ -67,7 +68,7 @@ impl Store for Probe {
         batch: Batch,
         durability: Durability,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        self.written.lock().unwrap().push(batch.clone());
+        self.written.lock().push(batch.clone());
         self.store.write(batch, durability)
     }
 
@@ -106,7 +107,7 @@ impl Restarted {
     }
 
     async fn round(&mut self) -> Result<Round, StoreError> {
-        self.probe.written.lock().unwrap().clear();
+        self.probe.written.lock().clear();
         let released = self.reclaimer.release(&mut [], Duration::ZERO);
         self.reclaimer.run(released, AMPLE).await
     }
@@ -115,7 +116,7 @@ impl Restarted {
     fn count(&self, is_counted: fn(&FileChange<'_>) -> bool) -> Vec<usize> {
         let count =
             |batch: &Batch| batch.0.iter().filter_map(FileChange::of).filter(is_counted).count();
-        self.probe.written.lock().unwrap().iter().map(count).collect()
+        self.probe.written.lock().iter().map(count).collect()
     }
 }
 
@@ -143,16 +144,16 @@ async fn removals_are_spread_over_writes() {
 async fn a_failed_read_only_delays_the_work_but_a_failed_write_is_fatal() {
     let mut storage = Restarted::with_sparse_files(3).await;
     for table in [META, USER] {
-        *storage.probe.unreadable.lock().unwrap() = Some(table);
+        *storage.probe.unreadable.lock() = Some(table);
         let result = storage.round().await;
         assert!(matches!(result, Err(StoreError::Corrupt { .. })), "{table}: {result:?}");
     }
 
     // The error may pass, as a lack of descriptors does, so it must not cause a rebuild.
-    *storage.probe.unreadable.lock().unwrap() = Some(FILES);
+    *storage.probe.unreadable.lock() = Some(FILES);
     assert_eq!(storage.round().await.unwrap().damage, None);
 
-    *storage.probe.unreadable.lock().unwrap() = None;
+    *storage.probe.unreadable.lock() = None;
     assert!(storage.disk.fail_next_sync(Path::new(STORE)));
     assert!(matches!(storage.round().await, Err(StoreError::Io { .. })));
 }

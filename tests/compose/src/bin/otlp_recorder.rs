@@ -1,7 +1,7 @@
 //! A receiver of OTLP over HTTP that understands nothing of it: it keeps every export as it came and
 //! gives all of them back, one after the other, each behind its length as four bytes (big-endian).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::Router;
@@ -9,6 +9,7 @@ use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::routing::{get, post};
+use parking_lot::Mutex;
 
 /// The largest export, in bytes.
 const EXPORT_LIMIT: usize = 16 << 20;
@@ -23,7 +24,7 @@ async fn export(State(kept): State<Kept>, headers: HeaderMap, body: Bytes) -> St
         return StatusCode::UNSUPPORTED_MEDIA_TYPE;
     }
     let Ok(length) = u32::try_from(body.len()) else { return StatusCode::PAYLOAD_TOO_LARGE };
-    let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut kept = kept.lock();
     if kept.len() + body.len() > KEPT_LIMIT {
         return StatusCode::INSUFFICIENT_STORAGE;
     }
@@ -34,7 +35,7 @@ async fn export(State(kept): State<Kept>, headers: HeaderMap, body: Bytes) -> St
 }
 
 async fn exports(State(kept): State<Kept>) -> Vec<u8> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    kept.lock().clone()
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -4,9 +4,10 @@
 //! the next row; the third blindly.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt as _};
+use parking_lot::Mutex;
 use plinth_api::gateway::{Change, ReadResult, Reading};
 use plinth_types::Key;
 
@@ -112,7 +113,7 @@ pub(super) fn start(user: User) -> Vec<BoxFuture<'static, ()>> {
 /// Some list in use.
 fn choose(user: &User, lists: &Lists) -> List {
     let which = user.below(FORMS.len());
-    let mut lists = lists.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut lists = lists.lock();
     let (number, chosen) = &mut lists[which];
     *chosen += 1;
     if *chosen > FULL {

@@ -3,7 +3,6 @@
 //! Unlike the model's watches, these stay open, because opening a new watch can hide a stall. The model checks the
 //! contents of events.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -11,6 +10,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use http::{Request, header};
 use http_body_util::BodyExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_api::backup::BackupStatus;
 use plinth_api::{Endpoint, Nothing};
 use plinth_etcd::WatchCreateRequest;
@@ -70,7 +70,7 @@ impl Watcher {
     }
 
     fn state(&self) -> MutexGuard<'_, WatcherState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -95,15 +95,11 @@ pub(super) async fn run(scene: Scene, kinds: Vec<WatchKind>) {
 }
 
 impl Heartbeats {
-    fn commits(&self) -> MutexGuard<'_, Vec<Commit>> {
-        self.commits.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn write(&self) {
         for number in 0..u64::MAX {
             let fate = self.scene.any_gateway().put(KEY, number.to_string()).await;
             if let Fate::Committed(version) = fate {
-                self.commits().push(Commit { version, acknowledged: self.scene.now() });
+                self.commits.lock().push(Commit { version, acknowledged: self.scene.now() });
             }
             sleep(INTERVAL).await;
         }
@@ -162,7 +158,7 @@ impl Heartbeats {
             let readable = readable_since..self.scene.now();
             for watcher @ Watcher { kind, .. } in watchers {
                 let stall = watches_do_not_stall::check(
-                    &self.commits(),
+                    &self.commits.lock(),
                     *watcher.state(),
                     &readable,
                     kind.silence(),
@@ -179,7 +175,7 @@ impl Heartbeats {
         F: Future<Output = anyhow::Result<()>>,
     {
         loop {
-            let latest = self.commits().last().copied();
+            let latest = self.commits.lock().last().copied();
             if let Some(latest) = latest
                 && let Err(error) = watch(latest.version).await
             {

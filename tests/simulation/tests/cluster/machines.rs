@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use plinth_foreman::{discovery, preparation};
 use plinth_node::cluster_file::ClusterFile;
 use plinth_node::in_process::{InProcess, Running};
@@ -56,7 +57,7 @@ impl Network for DnsNetwork {
             return self.0.connect(address);
         }
 
-        let machine = self.1.lock().expect("not poisoned").get_mut(host).map(|machines| {
+        let machine = self.1.lock().get_mut(host).map(|machines| {
             machines.rotate_left(1);
             machines[0].clone()
         });
@@ -236,17 +237,14 @@ impl Machines {
     /// Publishes the addresses of the running nodes. The others keep their stale entries.
     pub(crate) fn update_dns(&self) {
         for (machine, run) in self.assigned.borrow().iter() {
-            self.dns
-                .lock()
-                .expect("not poisoned")
-                .insert(format!("n{}.example", run.node), vec![format!("m{machine}")]);
+            self.dns.lock().insert(format!("n{}.example", run.node), vec![format!("m{machine}")]);
         }
     }
 
     /// Puts these machines behind [`BALANCER`].
     pub(crate) fn balance(&self, machines: &[usize]) {
         let machines = machines.iter().map(|machine| format!("m{machine}")).collect();
-        self.dns.lock().expect("not poisoned").insert(BALANCER.to_owned(), machines);
+        self.dns.lock().insert(BALANCER.to_owned(), machines);
     }
 
     /// Returns the cluster on each node's disk.

@@ -1,8 +1,8 @@
 //! Grants one lease for each label in the file.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseRequest, Ttl};
 use plinth_dump::Record;
@@ -52,12 +52,12 @@ impl<'a> SharedLeases<'a> {
 
     /// Returns true if [`SharedLeases::id`] needs no request at present.
     pub(super) fn is_live(&self, name: &LeaseName) -> bool {
-        self.cache().get(name).is_some_and(|grant| grant.is_live(name.ttl))
+        self.cache.lock().get(name).is_some_and(|grant| grant.is_live(name.ttl))
     }
 
     /// Returns the lease for a label, granting it if necessary.
     pub(super) fn id(&self, name: &LeaseName) -> Result<LeaseId, Refused> {
-        let cached = self.cache().get(name).copied();
+        let cached = self.cache.lock().get(name).copied();
         match cached {
             Some(grant) if grant.is_live(name.ttl) => Ok(grant.id),
             expired => self.grant(name, expired.map(|grant| grant.id)),
@@ -79,16 +79,12 @@ impl<'a> SharedLeases<'a> {
         let body = json!(LeaseRequest { ttl: *ttl });
         let response = self.pool.send("/v1/leases", &Sent::Keyed { key: &key, body: &body })?;
         let id = response.read::<LeaseAnswer>()?.lease;
-        let mut cache = self.cache();
+        let mut cache = self.cache.lock();
         if cache.len() >= CACHED_LEASES {
             cache.clear();
         }
         cache.insert(name.clone(), Grant { id, received: Instant::now() });
         Ok(id)
-    }
-
-    fn cache(&self) -> MutexGuard<'_, BTreeMap<LeaseName, Grant>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

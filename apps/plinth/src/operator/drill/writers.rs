@@ -1,8 +1,9 @@
 //! Commits continuously through every gateway, to measure how long a client waits during a drill.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::gateway::{Change, Operand, Operating, TransactionRequest};
 use plinth_runtime::Runtime;
 use plinth_types::{Key, Value};
@@ -49,7 +50,7 @@ impl Writers {
                         exchange(&gateway, "/v1/transactions", &Sent::Post(&body), ATTEMPT);
                     let Some(times) = weak.upgrade() else { return };
                     if result.is_ok() {
-                        times.lock().unwrap_or_else(PoisonError::into_inner).push(Instant::now());
+                        times.lock().push(Instant::now());
                     }
                     std::thread::park_timeout(PAUSE);
                 }
@@ -60,9 +61,7 @@ impl Writers {
     }
 
     fn times(&self) -> Vec<Vec<Instant>> {
-        let copy = |times: &Arc<Acknowledgements>| {
-            times.lock().unwrap_or_else(PoisonError::into_inner).clone()
-        };
+        let copy = |times: &Arc<Acknowledgements>| times.lock().clone();
         self.0.iter().map(copy).collect()
     }
 

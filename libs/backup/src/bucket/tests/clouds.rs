@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::Location;
@@ -46,7 +47,7 @@ impl Mock {
     fn start() -> (Arc<Mutex<Mock>>, String) {
         let mock = Arc::new(Mutex::new(Mock::default()));
         let served = Arc::clone(&mock);
-        let port = serve(move |head, body| served.lock().unwrap().respond(&head, body));
+        let port = serve(move |head, body| served.lock().respond(&head, body));
         (mock, format!("http://127.0.0.1:{port}/account"))
     }
 
@@ -158,7 +159,7 @@ async fn google_and_azure_keep_the_contract() {
         let foreign = FOREIGN.into_iter().chain(["a/", "a//b", "../c"]);
         let foreign: BTreeMap<String, String> =
             foreign.map(|name| (format!("prod/{name}"), String::new())).collect();
-        mock.lock().unwrap().objects.clone_from(&foreign);
+        mock.lock().objects.clone_from(&foreign);
 
         let bucket = open(url, &endpoint, credentials).unwrap();
         check_contract(&*bucket).await;
@@ -166,14 +167,14 @@ async fn google_and_azure_keep_the_contract() {
         assert_eq!(bucket.get("absent".into()).await.unwrap(), None);
 
         // Credentials that may list but not read must not make an object look missing.
-        mock.lock().unwrap().refusal = Some(("GET /account/bucket/", refusal(403, "AccessDenied")));
+        mock.lock().refusal = Some(("GET /account/bucket/", refusal(403, "AccessDenied")));
         assert!(bucket.get("a/log/1".into()).await.is_err(), "{url}");
 
         let all = ["absent"].into_iter().chain(NAMES).map(str::to_owned).collect();
         bucket.delete(all).await.unwrap();
         assert!(names(&*bucket, "", None, 9).await.is_empty());
 
-        let mock = mock.lock().unwrap();
+        let mock = mock.lock();
         assert_eq!(mock.objects, foreign);
         let is_signed = mock.heads.iter().all(|head| head.contains(": SharedKey account:"));
         assert_eq!(is_signed, credentials == AZURE_KEY);
@@ -191,7 +192,7 @@ async fn only_some_of_azures_conflicts_mean_that_the_blob_exists() {
         (refusal(409, "BlobImmutableDueToPolicy"), Exists),
         (refusal(409, "ContainerBeingDeleted"), Conflict),
     ] {
-        mock.lock().unwrap().refusal = Some(("PUT", response));
+        mock.lock().refusal = Some(("PUT", response));
         assert_eq!(bucket.put("a".into(), "1".into()).await.unwrap(), upload);
     }
 }
@@ -205,7 +206,7 @@ async fn errors_name_a_remedy_and_no_secret() {
         (refusal(403, "AuthorizationPermissionMismatch"), "must allow put"),
         ((400, String::new()), "400"),
     ] {
-        mock.lock().unwrap().refusal = Some(("sig=secret", response));
+        mock.lock().refusal = Some(("sig=secret", response));
         let error = bucket.create("a".into(), "1".into()).await.unwrap_err().to_string();
         assert!(error.contains(text) && !error.contains("secret"), "{error}");
     }
@@ -235,7 +236,7 @@ async fn a_new_backup_tries_every_kind_of_request() {
     let runtime = Runtime::real();
 
     for forbidden in ["PUT", "GET /account/bucket/", "start-after", "DELETE", "nothing"] {
-        mock.lock().unwrap().refusal = Some((forbidden, refusal(403, "AccessDenied")));
+        mock.lock().refusal = Some((forbidden, refusal(403, "AccessDenied")));
         let result = Store::prepare(&runtime, &destinations, &location).await;
         match (forbidden, result.map(|(_, delete_error)| delete_error)) {
             ("nothing", Ok(None))
@@ -246,7 +247,7 @@ async fn a_new_backup_tries_every_kind_of_request() {
     }
 
     let empty = (200, "<ListBucketResult></ListBucketResult>".to_owned());
-    mock.lock().unwrap().refusal = Some(("start-after", empty));
+    mock.lock().refusal = Some(("start-after", empty));
     let error = Store::prepare(&runtime, &destinations, &location).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("begins at an offset"), "{error}");
 }

@@ -9,9 +9,10 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, RwLock};
 use plinth_api::storage::RowChange;
 use plinth_service::{ByteBudget, HeldBytes};
 use plinth_types::Version;
@@ -43,11 +44,7 @@ impl Batch {
     /// Calls `read` with the changes, unless the batch was evicted.
     pub(super) fn with<T>(&self, read: impl FnOnce(&[RowChange]) -> T) -> Option<T> {
         self.was_read.store(true, Ordering::Relaxed);
-        self.contents
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()
-            .map(|(changes, _)| read(changes))
+        self.contents.read().as_ref().map(|(changes, _)| read(changes))
     }
 }
 
@@ -152,7 +149,7 @@ impl Pool {
         };
 
         let batch = Arc::new(batch(held));
-        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut batches = self.batches.lock();
         if batches.len() == batches.capacity() {
             // Drop finished batches in amortized constant time.
             batches.retain(|(_, batch)| batch.strong_count() > 0);
@@ -165,10 +162,10 @@ impl Pool {
 
     /// Returns false if no batch is old enough.
     fn evict_oldest(&self) -> bool {
-        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut batches = self.batches.lock();
         let is_old = batches.front().is_some_and(|(created, _)| created.elapsed() >= self.grace);
         if is_old && let Some(batch) = batches.pop_front().and_then(|(_, batch)| batch.upgrade()) {
-            *batch.contents.write().unwrap_or_else(PoisonError::into_inner) = None;
+            *batch.contents.write() = None;
         }
         is_old
     }

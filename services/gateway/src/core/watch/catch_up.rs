@@ -8,9 +8,10 @@
 //! wait for the scan of ten minutes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_client::Database;
 use plinth_runtime::Scope;
 use plinth_service::Failure;
@@ -50,10 +51,6 @@ impl CatchUp {
         Arc::new(CatchUp { scope, database, buffers, lanes: Mutex::default(), lone_rounds })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Lane, Vec<Member>>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the next changes after a watcher's position. Cancel-safe.
     pub(super) async fn step(self: &Arc<Self>, request: Request) -> Result<Progress, Failure> {
         let mut is_alone = false;
@@ -83,7 +80,7 @@ impl CatchUp {
             drop(self.scope.spawn("catching up with watches", Arc::clone(self).run(lane)));
             Vec::new()
         };
-        self.lock().entry(lane).or_insert_with(start).push(member);
+        self.lanes.lock().entry(lane).or_insert_with(start).push(member);
     }
 
     fn lane_of(&self, request: &Request) -> Lane {
@@ -106,7 +103,7 @@ impl CatchUp {
             pass.last = pass.last.min(self.database.last_seen_version().unwrap_or(pass.last));
 
             let arrived = {
-                let mut lanes = self.lock();
+                let mut lanes = self.lanes.lock();
                 let waiting = lanes.entry(lane).or_default();
                 let arrived = waiting.len();
                 waiting.extend(unserved);
@@ -123,7 +120,7 @@ impl CatchUp {
 
     /// Takes the members of a lane's next round, or removes the lane if nobody is waiting.
     fn next_members(&self, lane: Lane, pass: &mut Pass) -> Option<Vec<Member>> {
-        let mut lanes = self.lock();
+        let mut lanes = self.lanes.lock();
         let mut waiting = lanes.remove(&lane)?;
         waiting.retain(|member| !member.reply.is_closed());
 

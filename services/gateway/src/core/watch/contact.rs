@@ -1,12 +1,13 @@
 //! Detects the shards that the gateway cannot read. A stream of their keys would otherwise look just like a quiet one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
 use plinth_client::{Database, Topology};
 use plinth_types::KeyRange;
 use tokio::sync::watch;
@@ -67,7 +68,7 @@ pub(super) struct ContactMonitor {
 
 impl ContactMonitor {
     fn watched(&self) -> MutexGuard<'_, WatchedRanges> {
-        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+        self.watched.lock()
     }
 
     pub(super) async fn run(self, database: Database) {

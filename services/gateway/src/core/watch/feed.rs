@@ -3,9 +3,10 @@
 //! A watcher catches up and then subscribes. If its queue overflows, it is dropped and catches up again, so
 //! that no change is lost and no watcher waits for a slower one. A watcher of a lost shard is dropped in the same way.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use plinth_client::{ClientError, Database, Topology};
 use plinth_types::{KeyRange, VERSIONS_PER_SECOND, Version};
 use tokio::sync::{Notify, mpsc, watch};
@@ -51,11 +52,11 @@ struct CoverAge {
 
 impl Feed {
     fn lock(&self) -> MutexGuard<'_, Watchers> {
-        self.0.watchers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.watchers.lock()
     }
 
     fn goal(&self) -> MutexGuard<'_, Version> {
-        self.0.goal.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.goal.lock()
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -6,8 +6,9 @@
 //! [`ContactMonitor`] has noticed the loss.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use plinth_client::Database;
 use plinth_runtime::Scope;
 use plinth_types::{KeyRange, Tag, Version};
@@ -49,15 +50,11 @@ impl Feeds {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Option<Tag>, Feed>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Subscribes to the changes of `range` after `at`. A watcher keeps its feed when its shard is split or merged,
     /// because any feed can follow any keys.
     pub(super) fn subscribe(self: &Arc<Self>, range: KeyRange, at: Version) -> Subscription {
         let shard = self.only_shard(&range);
-        let mut running = self.lock();
+        let mut running = self.running.lock();
         let feed = running.entry(shard).or_insert_with(|| {
             let feed = Feed::default();
             let following = Arc::clone(self).run(shard, feed.clone());
@@ -81,7 +78,7 @@ impl Feeds {
         if latest.is_some_and(|latest| latest <= at.plus(NEAR)) {
             return Some(self.subscribe(range.clone(), at));
         }
-        let running = self.lock();
+        let running = self.running.lock();
         let feed = running.get(&Some(shard)).filter(|feed| feed.is_near(at))?;
         Some(feed.subscribe(range.clone(), at))
     }
@@ -97,7 +94,7 @@ impl Feeds {
         loop {
             feed.run(&self.database, &self.buffers, self.monitor.lost_shards()).await;
             // Watchers subscribe under this lock, so none can join a feed that has stopped.
-            let mut running = self.lock();
+            let mut running = self.running.lock();
             if feed.is_empty() {
                 running.remove(&shard);
                 return;

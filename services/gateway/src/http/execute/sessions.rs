@@ -2,9 +2,9 @@
 //! forgotten when their time is over.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use plinth_api::ErrorCode;
 use plinth_client::Transaction;
 use plinth_service::Failure;
@@ -92,7 +92,7 @@ impl Sessions {
     /// Acts on those whose time is not over.
     fn with<T>(&self, act: impl FnOnce(&mut Kept, Instant) -> T) -> T {
         let now = Instant::now();
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         kept.forget_expired(now);
         act(&mut kept, now)
     }

@@ -3,9 +3,10 @@
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use parking_lot::Mutex;
 use plinth_test_launcher::Process;
 use plinth_test_processes::added::done;
 use plinth_test_processes::cluster::coordinator_ports;
@@ -40,7 +41,7 @@ impl Balancer {
 
         let shared = Arc::clone(&target);
         let forward = move |client: TcpStream| {
-            let mut target = shared.lock().unwrap();
+            let mut target = shared.lock();
             let server = TcpStream::connect(&target.0)?;
             for (from, to) in [(&client, &server), (&server, &client)] {
                 let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
@@ -58,7 +59,7 @@ impl Balancer {
 
     fn move_to(&self, cluster: &Cluster) -> Outcome {
         let next = (etcd_address(cluster)?, Vec::new());
-        let (_, connections) = std::mem::replace(&mut *self.target.lock().unwrap(), next);
+        let (_, connections) = std::mem::replace(&mut *self.target.lock(), next);
         for connection in connections {
             let _ = connection.shutdown(Shutdown::Both);
         }
