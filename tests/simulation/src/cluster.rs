@@ -64,6 +64,8 @@ pub struct Shape {
     pub tuning: Tuning,
     /// The backup that it restores at its first start.
     pub from: Option<FromBackup>,
+    /// The format level of the [`Recording`] from which it starts, unless it is founded.
+    pub recorded_level: Option<u32>,
 }
 
 impl Default for Shape {
@@ -82,6 +84,7 @@ impl Default for Shape {
             parameters: Parameters::default(),
             tuning: Tuning::default(),
             from: None,
+            recorded_level: None,
         }
     }
 }
@@ -218,13 +221,12 @@ impl Cluster {
         self.log_disks = Some(log_disks);
     }
 
-    /// Puts a recorded cluster on the disks, which then have these delays. Must be called between [`Cluster::watch_logs`]
+    /// Puts a recorded cluster on the disks, which then have these delays. Must be called between `watch_logs`
     /// and [`Cluster::power_on`].
-    pub(crate) fn start_from(
-        &mut self,
-        recording: &Recording,
-        delays: &DiskDelays,
-    ) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// The cluster lacks one of the recording's nodes.
+    pub fn start_from(&mut self, recording: &Recording, delays: &DiskDelays) -> anyhow::Result<()> {
         Arc::make_mut(&mut self.file).cluster = recording.cluster;
         for (node, disk) in &recording.disks {
             disk.write_to(&self.node(node)?.disk, delays.clone())?;

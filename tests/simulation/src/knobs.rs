@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use plinth_node::limits::Tuning;
 use plinth_runtime::Random;
-use plinth_system_config::Feature;
 
 use crate::cluster::Shape;
 
@@ -46,9 +45,7 @@ pub fn turn(random: &dyn Random, shape: &mut Shape) -> Vec<String> {
     value_files(&mut draw, shape);
 
     // Without holds, a backup that falls behind must begin a new timeline.
-    if shape.tuning.first_level >= Feature::HistoryHolds.level() {
-        draw.knob("history_hold_bytes", &mut shape.parameters.history_hold_bytes, &[0]);
-    }
+    draw.knob("history_hold_bytes", &mut shape.parameters.history_hold_bytes, &[0]);
     draw.knob("slice_keys", &mut shape.tuning.storage.slice_keys, &[1, 2]);
 
     // Slices take no simulated time, so nothing would happen between them.

@@ -45,6 +45,7 @@ pub use findings::{Findings, Violation};
 pub use history::{History, Moment, Read, Told, Write};
 pub use liveness::Pressure;
 pub use log::log_if_asked;
+pub use recording::Recording;
 pub use report::Report;
 pub use run::run;
 pub use scenario::Scenario;

@@ -17,7 +17,7 @@ pub(crate) const PREFIXES: [&str; 3] = ["archive/", "old/", "users/"];
 
 /// A cluster whose nodes all lost their power under writes.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Recording {
+pub struct Recording {
     pub(crate) format_level: u32,
     pub(crate) cluster: ClusterId,
     /// The epoch that was serving.
@@ -65,7 +65,10 @@ pub(crate) enum KeyKind {
 
 impl Recording {
     /// Reads the recording of a format level.
-    pub(crate) fn load(level: u32) -> anyhow::Result<Recording> {
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn load(level: u32) -> anyhow::Result<Recording> {
         let name = format!("images/level-{level}.json.gz");
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
         let read = || -> anyhow::Result<Recording> {

@@ -107,7 +107,7 @@ fn run_cluster(
     let world = Simulation::new(seed, options);
     switch_on_faults(&world, setup);
     let mut sim = world.sim();
-    let recording = setup.variant.and_then(Variant::recorded_level).map(Recording::load);
+    let recording = setup.shape.recorded_level.map(Recording::load);
     let recording = recording.transpose()?;
     let (mut shape, turned) = shape(&world, setup, recording.as_ref());
     let backup = setup.has_backup().then(|| Backup::new(&world, &mut shape.tuning, scenario));
@@ -389,7 +389,7 @@ impl Seen {
             nemesis.spare_disks();
         }
         // A recorded cluster has no ready epoch yet, whose logs could prove that their configuration is the newest.
-        if setup.variant.and_then(Variant::recorded_level).is_some() {
+        if setup.shape.recorded_level.is_some() {
             nemesis.spare_config();
         }
         // Adding the tenants has changed the configuration, so the logs cannot show which one is the newest.

@@ -5,18 +5,25 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use plinth_simulation::When;
+use plinth_system_config::PREVIOUS_RELEASE_LEVEL;
 
 use crate::setup::Setup;
 
 /// One seed in this many is a variant. It shares no factor with the moduli that choose a seed's latency and setup.
 const SHARE: u64 = 7;
-/// Those seeds are divided into this many parts: one for each variant before [`Variant::Level4`], and three in which the
-/// [`OLD_LEVELS`] take turns. [`Variant::Lasting`] and [`Variant::Tenants`] have shares of their own.
-const SHARING: u64 = Variant::Level4 as u64 + 3;
-const OLD_LEVELS: [Variant; 4] =
-    [Variant::Level4, Variant::Level7, Variant::Level11, Variant::Level22];
-/// The format level of the previous release.
-pub(crate) const PREVIOUS_LEVEL: u32 = 22;
+/// Those seeds are divided into this many parts: one for each variant before [`Variant::Level4`], and
+/// the others for the [`OLD_LEVELS`]. The number shares no factor with those moduli either.
+/// [`Variant::Lasting`] and [`Variant::Tenants`] have shares of their own.
+const SHARING: u64 = 13;
+/// These take turns in their parts.
+const OLD_LEVELS: [Variant; 6] = [
+    Variant::Level4,
+    Variant::Level7,
+    Variant::Level11,
+    Variant::Level17,
+    Variant::Level22,
+    Variant::Level27,
+];
 /// The faults beside a loss that an operator repairs. None of them destroys data.
 const HARMLESS: [&str; 9] = [
     "kill",
@@ -55,9 +62,15 @@ pub enum Variant {
     /// The cluster starts from disks of format level 11, with several shards.
     #[value(name = "level-11")]
     Level11,
-    /// The cluster is founded at format level 22, which is raised during the faults.
+    /// The cluster starts from disks of format level 17, with large values in a table.
+    #[value(name = "level-17")]
+    Level17,
+    /// The cluster starts from disks of format level 22, with several shards and the majority commit.
     #[value(name = "level-22")]
     Level22,
+    /// The cluster is founded at the previous release's format level, which is raised during the faults.
+    #[value(name = "level-27")]
+    Level27,
     /// Only a sufficient set of nodes is repaired, and must serve while the other faults last.
     Lasting,
     /// A greedy tenant floods the gateways beside a modest one.
@@ -75,7 +88,7 @@ impl Variant {
         if part < Variant::Level4 as u64 {
             return Some(Variant::value_variants()[part as usize]);
         }
-        let turn = 3 * (seed / (SHARE * SHARING)) + part;
+        let turn = (SHARING - Variant::Level4 as u64) * (seed / (SHARE * SHARING)) + part;
         Some(OLD_LEVELS[(turn % OLD_LEVELS.len() as u64) as usize])
     }
 
@@ -102,10 +115,14 @@ impl Variant {
                 setup
             }
             Variant::LostConfig => harmless(Setup::changing_shards(number % 2)),
-            Variant::Level4 | Variant::Level7 | Variant::Level11 => recorded(number),
-            Variant::Level22 => {
+            Variant::Level4 => recorded(4, number),
+            Variant::Level7 => recorded(7, number),
+            Variant::Level11 => recorded(11, number),
+            Variant::Level17 => recorded(17, number),
+            Variant::Level22 => recorded(22, number),
+            Variant::Level27 => {
                 let mut setup = Setup::changing_shards(number % 2);
-                setup.shape.tuning.first_level = PREVIOUS_LEVEL;
+                setup.shape.tuning.first_level = PREVIOUS_RELEASE_LEVEL;
                 setup
             }
             Variant::Lasting => Setup::lasting(seed),
@@ -113,16 +130,6 @@ impl Variant {
             Variant::Tenants => Setup { knobs: false, ..Setup::default() },
         };
         Setup { variant: Some(self), changes_parameters: Some(false), ..setup }
-    }
-
-    /// Returns the format level of the recorded disks from which the cluster starts, unless it is founded.
-    pub(crate) const fn recorded_level(self) -> Option<u32> {
-        match self {
-            Variant::Level4 => Some(4),
-            Variant::Level7 => Some(7),
-            Variant::Level11 => Some(11),
-            _ => None,
-        }
     }
 
     /// Returns true if faults continue until an operator has finished.
@@ -144,10 +151,11 @@ fn copies(replication: u32, mut setup: Setup) -> Setup {
 }
 
 /// The recording decides the nodes and the parameters.
-fn recorded(number: u64) -> Setup {
+fn recorded(level: u32, number: u64) -> Setup {
     // Faults last long enough for several attempts at the first recovery.
     let chaos = Duration::from_secs(12)..=Duration::from_secs(18);
     let mut setup = Setup { chaos, changes_shards: true, ..Setup::default() };
+    setup.shape.recorded_level = Some(level);
 
     // The conversion of rows then takes seconds instead of one write, so that faults meet it.
     if !number.is_multiple_of(3) {

@@ -8,7 +8,7 @@ use http::HeaderValue;
 use plinth_api::config::{LevelRaised, PatchState, RAISE_LEVEL, RaiseLevel};
 use plinth_api::shards::{self, Boundaries};
 use plinth_api::{Client, Target};
-use plinth_system_config::{FORMAT_LEVEL, Feature, Parameters, SERVED_LEVEL, Stamp};
+use plinth_system_config::{FORMAT_LEVEL, Parameters, SERVED_LEVEL, Stamp};
 
 use super::{CALL, Shift, interruptions, persist, recorded_keys};
 use crate::history::{Change, ChangeFate};
@@ -16,16 +16,16 @@ use crate::recording::Recording;
 use crate::scene::Stage;
 use crate::workloads;
 
-/// Below this level, a versionstamp without an offset replaces the first ten bytes.
-const APPENDED_VERSIONSTAMPS_LEVEL: u32 = 5;
+/// Below this level, a cluster had no standbys, and its first recovery forbids them.
+const STANDBYS_LEVEL: u32 = 22;
 
 /// Follows a recorded cluster through its first recovery, raises its level, and checks its keys before and after that.
 pub(super) async fn migrate(shift: &Shift<'_>, recording: &Recording) -> anyhow::Result<()> {
     let scene = shift.scene;
 
-    // The first recovery turns the old level's behaviour into a parameter, and changes no other.
-    let legacy_versionstamps = u32::from(recording.format_level < APPENDED_VERSIONSTAMPS_LEVEL);
-    let parameters = Parameters { legacy_versionstamps, ..recording.parameters.clone() };
+    // The first recovery changes no other parameter.
+    let forbid_standbys = u32::from(recording.format_level < STANDBYS_LEVEL);
+    let parameters = Parameters { forbid_standbys, ..recording.parameters.clone() };
     let fate = ChangeFate::Unknown(Stamp::default(), parameters.clone());
     scene.history.record().changes.push(Change { ended: 0, fate });
 
@@ -35,19 +35,19 @@ pub(super) async fn migrate(shift: &Shift<'_>, recording: &Recording) -> anyhow:
     let served = persist("serve", async || shift.layout().await).await?.recorded.config;
     ensure!(served.parameters == parameters, "the first epoch has {:?}", served.parameters);
 
-    // The rows may still be in their old format, and the workloads choose their splits among their own keys.
+    // The workloads choose their splits only among their own keys.
     let key = recording.keys[scene.below(recording.keys.len())].key.clone();
     let _ = workloads::order_shards(scene, &shards::SPLIT, &Boundaries { keys: vec![key] }).await;
     recorded_keys::check(scene, &recording.keys).await?;
 
-    raise(shift, SERVED_LEVEL).await?;
+    raise(shift).await?;
     recorded_keys::await_leases(scene, &recording.keys).await?;
     recorded_keys::check(scene, &recording.keys).await
 }
 
-/// Raises the level of a cluster that must serve at `first` until then. Returns once the cluster has healed.
-pub(super) async fn raise(shift: &Shift<'_>, first: u32) -> anyhow::Result<()> {
-    let scene = shift.scene;
+/// Raises the level of a cluster that must serve at [`SERVED_LEVEL`] until then. Returns once the cluster has healed.
+pub(super) async fn raise(shift: &Shift<'_>) -> anyhow::Result<()> {
+    let (scene, first) = (shift.scene, SERVED_LEVEL);
     shift.pause(0, 3_000).await;
     let served = persist("read the layout", async || shift.layout().await).await?.recorded.config;
     ensure!(served.format_level == first, "the cluster serves at level {}", served.format_level);
@@ -104,10 +104,10 @@ async fn raise_to(shift: &Shift<'_>, level: u32) -> anyhow::Result<LevelRaised> 
     Ok(raised)
 }
 
-/// Sets `majority_commit`. Succeeds once a layout shows it, or if the coordinators have lost the level that allows it.
+/// Sets `majority_commit`. Succeeds once a layout shows it.
 async fn switch_to_majority(shift: &Shift<'_>) -> anyhow::Result<()> {
     let config = shift.layout().await?.recorded.config;
-    if config.parameters.majority_commit != 0 || !config.supports(Feature::MajorityCommit) {
+    if config.parameters.majority_commit != 0 {
         return Ok(());
     }
 

@@ -35,7 +35,7 @@ use crate::nemesis::Directive;
 use crate::recording::Recording;
 use crate::scene::Scene;
 use crate::setup::Setup;
-use crate::variant::{PREVIOUS_LEVEL, Variant};
+use crate::variant::Variant;
 use crate::workloads::LAYOUT;
 
 /// The name under which failures are reported.
@@ -113,7 +113,7 @@ impl Operator {
                 Some(Variant::LostLogs) => data_losses::lose_logs(&shift).await,
                 Some(Variant::LostConfigTeam) => config_losses::lose_config_team(&shift).await,
                 Some(Variant::LostConfig) => config_losses::lose_config(&shift).await,
-                Some(Variant::Level22) => levels::raise(&shift, PREVIOUS_LEVEL).await,
+                Some(Variant::Level27) => levels::raise(&shift).await,
                 _ => match &self.recording {
                     Some(recording) => levels::migrate(&shift, recording).await,
                     None => Ok(()),

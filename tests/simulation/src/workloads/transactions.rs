@@ -21,8 +21,7 @@ const LEASE_SLACK: Duration = Duration::from_secs(10);
 
 /// Prepares the model's clients for the scene's gateways.
 pub(super) fn model(scene: &Scene, leases: bool) -> Model {
-    let options =
-        Options { pause: MODEL_PAUSE, leases, lease_slack: LEASE_SLACK, has_fields: true };
+    let options = Options { pause: MODEL_PAUSE, leases, lease_slack: LEASE_SLACK };
     Model::new(Arc::new(Gateways(scene.clone())), options)
 }
 

@@ -5,10 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures::future::try_join_all;
-use plinth_client::{
-    ClientError, Database, Feature, LeaseId, RangeOptions, RenewalBatch, Transaction, Ttl,
-};
-use plinth_system_config::FORMAT_LEVEL;
+use plinth_client::{ClientError, Database, LeaseId, RangeOptions, RenewalBatch, Transaction, Ttl};
 use plinth_test_simulation::Shape;
 use plinth_test_simulation::campaign::control_seeds;
 use plinth_types::{Key, KeyRange, Version};
@@ -62,14 +59,11 @@ async fn keys(database: &Database) -> anyhow::Result<usize> {
 }
 
 fn run(
-    level: u32,
     seed: u64,
     fault: Option<&str>,
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
 ) -> Result<(), String> {
-    let mut shape = Shape::default();
-    shape.tuning.first_level = level;
-    simulate_on(&shape, seed, fault, async move |bed| {
+    simulate_on(&Shape::default(), seed, fault, async move |bed| {
         // The lease clock stands still for a time after a start.
         sleep(3 * SECOND).await;
         test(bed).await
@@ -116,15 +110,15 @@ async fn leases_end_one_ttl_after_their_last_batch(bed: &Testbed) -> anyhow::Res
 fn batched_leases_expire_on_time_and_leave_no_rows() {
     let test = leases_end_one_ttl_after_their_last_batch;
     for seed in control_seeds() {
-        run(FORMAT_LEVEL, seed, None, test).expect("no control is on");
-        let error = run(FORMAT_LEVEL, seed, Some("leases.miss_batches"), test).expect_err("missed");
+        run(seed, None, test).expect("no control is on");
+        let error = run(seed, Some("leases.miss_batches"), test).expect_err("missed");
         assert!(error.contains("early"), "{error}");
     }
 }
 
 #[test]
 fn every_gateway_reports_a_batched_renewal() {
-    let result = run(FORMAT_LEVEL, 1, None, async |bed| {
+    let result = run(1, None, async |bed| {
         let (database, id) = (bed.database(), LeaseId(1));
         grant(&database, &ids(8), 60).await?;
         for _ in 0..2 {
@@ -146,7 +140,7 @@ fn every_gateway_reports_a_batched_renewal() {
 
 #[test]
 fn a_batch_survives_a_restart_of_the_cluster() {
-    let result = run(FORMAT_LEVEL, 2, None, async |bed| {
+    let result = run(2, None, async |bed| {
         let database = bed.database();
         grant(&database, &ids(8), 40).await?;
         sleep(30 * SECOND).await;
@@ -166,7 +160,7 @@ fn a_batch_survives_a_restart_of_the_cluster() {
 
 #[test]
 fn a_batch_does_not_extend_a_later_lease_with_the_same_id() {
-    let result = run(FORMAT_LEVEL, 3, None, async |bed| {
+    let result = run(3, None, async |bed| {
         let database = bed.database();
         grant(&database, &ids(8), 60).await?;
         renew(&database, &ids(8)).await?;
@@ -181,25 +175,22 @@ fn a_batch_does_not_extend_a_later_lease_with_the_same_id() {
 }
 
 #[test]
-fn long_ttls_few_leases_and_lower_levels_write_no_batch() {
-    let level = Feature::BatchedRenewals.level();
-    for (level, leases, seconds, batches) in
-        [(level, 4, 600, 1), (level, 4, 601, 0), (level, 3, 600, 0), (level - 1, 4, 600, 0)]
-    {
-        let result = run(level, 1, None, async move |bed| {
+fn long_ttls_and_few_leases_write_no_batch() {
+    for (leases, seconds, batches) in [(4, 600, 1), (4, 601, 0), (3, 600, 0)] {
+        let result = run(1, None, async move |bed| {
             let database = bed.database();
             grant(&database, &ids(leases), seconds).await?;
             renew(&database, &ids(leases)).await?;
             ensure!(count(&database, &RenewalBatch::rows()).await? == batches);
             Ok(())
         });
-        assert_eq!(result, Ok(()), "level {level}, {leases} leases of {seconds} s");
+        assert_eq!(result, Ok(()), "{leases} leases of {seconds} s");
     }
 }
 
 #[test]
 fn a_lock_expires_on_time_beside_a_dying_fleet() {
-    let result = run(FORMAT_LEVEL, 4, None, async |bed| {
+    let result = run(4, None, async |bed| {
         let (database, fleet) =
             (bed.database(), Vec::from_iter(ids(20_000).split_off(&LeaseId(2))));
         let parts: Vec<BTreeSet<LeaseId>> =

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use plinth_system_config::Feature;
-use plinth_test_simulation::Shape;
 use serde_json::{Value, json};
 
-use crate::harness::{Client, simulate_on};
+use crate::harness::{Client, simulate};
 
 /// The keys `b` and `c`, in base64.
 const B: &str = "Yg==";
@@ -30,30 +28,23 @@ async fn can_use(client: &Client, key: &str, revision: &Value) -> [bool; 2] {
 }
 
 #[test]
-fn a_users_compact_spares_the_others_from_level_26_on() -> Result<(), String> {
-    let level = Feature::Tenants.level();
-    for (first_level, is_spared) in [(level, true), (level - 1, false)] {
-        let mut shape = Shape::default();
-        shape.tuning.first_level = first_level;
+fn a_users_compact_spares_the_others() -> Result<(), String> {
+    simulate(1, None, async |bed| {
+        // The prefix `c` includes `compact_rev_key`.
+        let rights = ["read", "write", "watch"];
+        let bob = bed.add_user("bob", "b", &rights).await.etcd();
+        let cat = bed.add_user("cat", "c", &rights).await.etcd();
+        let bobs = put(&bob, B).await;
+        let cats = put(&cat, C).await;
+        let last = put(&cat, C).await;
 
-        simulate_on(&shape, 1, None, async move |bed| {
-            // The prefix `c` includes `compact_rev_key`.
-            let rights = ["read", "write", "watch"];
-            let bob = bed.add_user("bob", "b", &rights).await.etcd();
-            let cat = bed.add_user("cat", "c", &rights).await.etcd();
-            let bobs = put(&bob, B).await;
-            let cats = put(&cat, C).await;
-            let last = put(&cat, C).await;
+        let compact = format!("POST /v3/kv/compaction {}", json!({"revision": last}));
+        cat.send(&compact).await.json();
+        assert!(cat.send(&compact).await.body.contains("compacted"));
 
-            let compact = format!("POST /v3/kv/compaction {}", json!({"revision": last}));
-            cat.send(&compact).await.json();
-            assert!(cat.send(&compact).await.body.contains("compacted"));
-
-            assert_eq!(can_use(&cat.at(1), C, &cats).await, [false; 2]);
-            assert_eq!(can_use(&cat.at(1), C, &last).await, [true; 2]);
-            assert_eq!(can_use(&bob.at(1), B, &bobs).await, [is_spared; 2]);
-            Ok(())
-        })?;
-    }
-    Ok(())
+        assert_eq!(can_use(&cat.at(1), C, &cats).await, [false; 2]);
+        assert_eq!(can_use(&cat.at(1), C, &last).await, [true; 2]);
+        assert_eq!(can_use(&bob.at(1), B, &bobs).await, [true; 2]);
+        Ok(())
+    })
 }

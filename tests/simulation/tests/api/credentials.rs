@@ -57,25 +57,16 @@ fn a_cluster_is_founded_closed_whichever_node_requires_credentials() -> Result<(
 }
 
 #[test]
-fn open_gateways_are_reported_until_the_format_level_closes_them() -> Result<(), String> {
-    let level = Feature::RequiredCredentials.level();
-    let mut shape = Shape { protected: &["node-3"], ..Shape::default() };
-    shape.tuning.first_level = level - 1;
+fn a_protected_gateway_closes_all_gateways_of_old_data() -> Result<(), String> {
+    // Level 17 had no `require_credentials`.
+    let shape = Shape { protected: &["node-3"], recorded_level: Some(17), ..Shape::default() };
     simulate_on(&shape, 1, None, async move |bed| {
         let (admin, anonymous) = (&bed.service, &bed.anonymous);
-        anonymous.until(200, READ).await;
         assert_eq!(anonymous.at(2).send(READ).await.status, 401);
-        let open = json!(["node-1", "node-2"]);
-        admin.until_json("GET /v1/status", |it| open_nodes(it) == Some(&open)).await;
-        let changer = admin.with("if-match", "*");
-        let early = changer.send(&set_parameter(1)).await;
-        assert!(early.body.contains("plinth config raise"), "{early:?}");
-
-        let raise = format!("PUT /v1/format_level {}", json!({"level": level}));
-        changer.until(200, &raise).await;
         anonymous.until(401, READ).await;
         admin.until_json(CHANGES, was_set_later).await;
         assert_eq!(open_nodes(&admin.send("GET /v1/status").await.json()), None);
+        let changer = admin.with("if-match", "*");
         let refusal = changer.send(&set_parameter(0)).await;
         assert!(refusal.body.contains("while node-3 runs with --etcd-client-ca"), "{refusal:?}");
 

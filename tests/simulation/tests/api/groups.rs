@@ -26,17 +26,9 @@ pub(crate) fn check(
 ) {
     let mut shape = Shape::default();
     (shape.parameters.commit_proxies, shape.parameters.resolvers) = (2, 2);
-    check_on(&shape, control, test);
-}
-
-pub(crate) fn check_on(
-    shape: &Shape,
-    control: Option<(&str, &str)>,
-    test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + Copy + 'static,
-) {
     let run = |seed: u64, fault: Option<&str>| {
         let options = Options { counts_requests: true, ..Options::default() };
-        simulate_with(options, shape, seed, fault, test)
+        simulate_with(options, &shape, seed, fault, test)
     };
 
     for seed in control_seeds() {

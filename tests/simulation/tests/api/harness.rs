@@ -15,7 +15,7 @@ use plinth_runtime::{Random, Scope};
 use plinth_service::{Peers, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
 use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
-use plinth_test_simulation::{Cluster, Shape, log_if_asked};
+use plinth_test_simulation::{Cluster, Recording, Shape, log_if_asked};
 use plinth_types::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -281,6 +281,10 @@ pub(crate) fn simulate_with(
     }
     let mut sim = world.sim();
     let mut cluster = Cluster::new(&world, shape).expect("a cluster");
+    if let Some(level) = shape.recorded_level {
+        let recording = Recording::load(level).expect("a recording");
+        cluster.start_from(&recording, &shape.disks).expect("the recorded nodes");
+    }
     cluster.power_on(&mut sim);
     let (nodes, gateways): (Vec<_>, Vec<_>) =
         cluster.nodes().iter().map(|node| (node.id.clone(), node.gateway())).unzip();

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use plinth_client::{Database, LeaseId};
-use plinth_system_config::{Feature, ShardMap};
+use plinth_client::Database;
+use plinth_system_config::ShardMap;
 use plinth_test_simulation::Shape;
-use plinth_types::{Key, KeyRange, Mutation, Tag};
+use plinth_types::{Key, KeyRange, Tag};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -14,23 +14,8 @@ use crate::harness::{Client, Testbed, simulate_on};
 const SECOND: Duration = Duration::from_secs(1);
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// Returns two shards that meet at `m`.
-fn shape(level: u32) -> Shape {
-    let mut shape = Shape::default();
-    shape.tuning.first_level = level;
-    shape.tuning.first_shards = ShardMap::of_users(vec![("".into(), Tag(1)), ("m".into(), Tag(2))]);
-    shape
-}
-
-/// Raises the format level, and waits for an epoch that stores no lease rows.
-pub(crate) async fn raise(bed: &Testbed) {
-    let order = json!({"level": Feature::HeaderLeases.level()});
-    bed.service.with("if-match", "*").until(200, &format!("PUT /v1/format_level {order}")).await;
-    let database = bed.database();
-    while !database.supports(Feature::HeaderLeases) {
-        sleep(SECOND / 10).await;
-    }
-}
+/// The keys below these prefixes share a lease in the recordings, and have stored lease rows.
+pub(crate) const SHARED: [&str; 2] = ["archive/shared/", "users/shared/"];
 
 /// Returns the keys whose lease rows are stored. Only a read of a range tells those from derived ones.
 pub(crate) async fn stored_rows(database: &Database) -> anyhow::Result<Vec<String>> {
@@ -42,23 +27,6 @@ pub(crate) async fn stored_rows(database: &Database) -> anyhow::Result<Vec<Strin
         rest = page.rest;
     }
     Ok(keys)
-}
-
-/// Leaves a leased key as format level 12 did.
-pub(crate) async fn attach_without_header(
-    database: &Database,
-    key: &str,
-    lease: &str,
-) -> anyhow::Result<()> {
-    let (key, id) = (Key::from(key), LeaseId(u128::from_str_radix(lease, 16)?).to_value());
-    let entry = Key::from([b"\xff/leases/keys/", id.as_bytes(), key.as_bytes()].concat());
-    database.write(vec![Mutation::Set { key: key.clone(), value: "v".into() }], WITHIN).await?;
-    let rows = vec![
-        Mutation::Set { key: entry, value: "".into() },
-        Mutation::Set { key: key.lease_row(), value: id },
-    ];
-    database.write(rows, WITHIN).await?;
-    Ok(())
 }
 
 async fn grant(client: &Client, ttl: &str) -> String {
@@ -90,29 +58,16 @@ async fn change(client: &Client, prefix: &str, other_lease: &str) {
     client.send(&format!("POST /v1/keys/{prefix}deleted/atomic {add}")).await.json();
 }
 
-/// The keys below `a/` change while their rows are still stored, and those below `z/` after the rows were cleared.
+/// The keys of the first prefix change while their rows are still stored, and those of the second
+/// after the rows were cleared.
 async fn migrate(bed: &Testbed) -> anyhow::Result<()> {
     let (client, database) = (&bed.anonymous, bed.database());
-    bed.service.until(200, "PUT /v1/shards/pause").await;
-    let [expiring, renewed, other] =
-        [grant(client, "100s").await, grant(client, "100s").await, grant(client, "1h").await];
-    for prefix in ["a/", "z/"] {
-        for key in ["deleted", "expired", "moved", "overwritten"] {
-            client.send(&format!("PUT /v1/keys/{prefix}{key}?lease={expiring} v")).await.json();
-        }
-        client.send(&format!("PUT /v1/keys/{prefix}renewed?lease={renewed} v")).await.json();
-    }
-    assert_eq!(stored_rows(&database).await?.len(), 10);
-
-    // Each process compares the headers once, so these keys need the restart below.
-    sleep(3 * SECOND).await;
-    for prefix in ["a/", "z/"] {
-        attach_without_header(&database, &format!("{prefix}oldest"), &expiring).await?;
-    }
-    restart(bed).await;
-    raise(bed).await;
-    change(client, "a/", &other).await;
-    assert!(stored_rows(&database).await?.contains(&"a/expired".to_owned()));
+    let [early, late] = SHARED;
+    let holders = client.until(200, &format!("GET /v1/leases?prefix={early}")).await.json();
+    let shared = holders["leases"][0]["lease"].as_str().expect("a lease");
+    let other = grant(client, "1h").await;
+    change(client, early, &other).await;
+    assert!(stored_rows(&database).await?.contains(&format!("{early}kept")));
 
     // The power fails during the comparison or the clear.
     for pause in [bed.below(3_000) as u32 * SECOND / 1_000, 6 * SECOND] {
@@ -124,28 +79,23 @@ async fn migrate(bed: &Testbed) -> anyhow::Result<()> {
         anyhow::ensure!(Instant::now() < deadline, "lease rows remain");
         sleep(SECOND).await;
     }
-    change(client, "z/", &other).await;
+    change(client, late, &other).await;
     assert!(stored_rows(&database).await?.is_empty());
 
-    while client.send(&format!("GET /v1/leases/{expiring}")).await.status != 404 {
-        client.until(200, &format!("PUT /v1/leases/{renewed}")).await;
-        sleep(5 * SECOND).await;
-    }
-    for prefix in ["a/", "z/"] {
-        assert_eq!(keys(client, prefix).await, ["deleted", "moved", "overwritten", "renewed"]);
-    }
-    for lease in [other, renewed] {
+    for (lease, left) in
+        [(shared, &["deleted", "moved", "overwritten"][..]), (&other, &["deleted", "overwritten"])]
+    {
         client.send(&format!("DELETE /v1/leases/{lease}")).await.json();
-    }
-    for prefix in ["a/", "z/"] {
-        assert_eq!(keys(client, prefix).await, ["deleted", "overwritten"]);
+        for prefix in SHARED {
+            assert_eq!(keys(client, prefix).await, left);
+        }
     }
     Ok(())
 }
 
 #[test]
-fn keys_keep_their_leases_when_the_format_level_drops_their_rows() -> Result<(), String> {
-    let shape = shape(Feature::HeaderLeases.level() - 1);
+fn keys_of_old_data_keep_their_leases_when_their_rows_are_dropped() -> Result<(), String> {
+    let shape = Shape { recorded_level: Some(17), ..Shape::default() };
     (1..=3).try_for_each(|seed| simulate_on(&shape, seed, None, migrate))
 }
 
@@ -170,7 +120,9 @@ async fn leased_keys(client: &Client, query: &str, pause: Duration) -> Vec<Strin
 
 #[test]
 fn leased_keys_are_listed_among_many_others() -> Result<(), String> {
-    simulate_on(&shape(Feature::HeaderLeases.level()), 1, None, async |bed| {
+    let mut shape = Shape::default();
+    shape.tuning.first_shards = ShardMap::of_users(vec![("".into(), Tag(1)), ("m".into(), Tag(2))]);
+    simulate_on(&shape, 1, None, async |bed| {
         let client = &bed.anonymous;
         let lease = grant(client, "1h").await;
         let set_all = async |prefix: &str, count: u32, lease: Option<&str>| {

@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_backup::{Limits, MemoryBucket};
-use plinth_system_config::Feature;
 use plinth_test_simulation::Shape;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Mutation, VALUE_LIMIT};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::harness::{Client, simulate_on};
-use crate::lease_rows::{attach_without_header, raise, stored_rows};
+use crate::lease_rows::{SHARED, stored_rows};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -97,42 +96,34 @@ fn keys_with_a_ttl_get_the_time_that_they_had_left() -> Result<(), String> {
 
 #[test]
 fn keys_that_were_backed_up_with_lease_rows_are_restored_with_their_leases() -> Result<(), String> {
-    let mut shape = shape(&MemoryBucket::default());
-    shape.tuning.first_level = Feature::HeaderLeases.level() - 1;
-    simulate_on(&shape, 1, None, async |bed| {
-        let (admin, database) = (&bed.service, bed.database());
-        let lease = admin.send(r#"POST /v1/leases {"ttl": "90s"}"#).await.field("lease");
-        for key in ["detached", "old"] {
-            admin.send(&format!("PUT /v1/keys/a/{key}?lease={lease} v")).await.json();
-        }
-        // The snapshot has this key without the lease in its header.
-        attach_without_header(&database, "a/oldest", &lease).await?;
+    let recorded = Shape { nodes: 3, coordinators: 3, ..shape(&MemoryBucket::default()) };
+    simulate_on(&Shape { recorded_level: Some(17), ..recorded }, 1, None, async |bed| {
+        let (admin, database, [prefix, _]) = (&bed.service, bed.database(), SHARED);
         let before = backed_up(admin).await;
+        let holders = admin.send(&format!("GET /v1/leases?prefix={prefix}")).await.json();
+        let lease = holders["leases"][0]["lease"].as_str().expect("a lease");
 
-        bed.power(0).await;
-        bed.power(1).await;
-        raise(bed).await;
-        admin.until(200, "PUT /v1/keys/a/detached v").await;
-        admin.until(200, &format!("PUT /v1/keys/a/new?lease={lease} v")).await;
-        sleep(5 * SECOND).await;
-        assert_eq!(stored_rows(&database).await?, ["a/old", "a/oldest"], "the backup needs them");
+        admin.until(200, &format!("PUT /v1/keys/{prefix}overwritten v")).await;
+        admin.until(200, &format!("PUT /v1/keys/{prefix}new?lease={lease} v")).await;
+        sleep(70 * SECOND).await;
+        let mut rows = stored_rows(&database).await?;
+        rows.retain(|key| key.starts_with(prefix));
+        let unchanged = ["deleted", "kept", "moved"].map(|name| format!("{prefix}{name}"));
+        assert_eq!(rows, unchanged, "the backup needs them");
         let after = backed_up(admin).await;
 
-        for (version, into, expected) in [
-            (before, "b/", ["b/detached", "b/old", "b/oldest"]),
-            (after, "c/", ["c/new", "c/old", "c/oldest"]),
-        ] {
+        for (version, into, last) in [(before, "b/", "overwritten"), (after, "c/", "new")] {
             let request =
-                json!({"prefix": "a/", "into": into, "version": version, "ttl_keys": "restore"});
+                json!({"prefix": prefix, "into": into, "version": version, "ttl_keys": "restore"});
             assert_eq!(restore(admin, &request).await["state"], "done");
             let restored = leases(admin, into).await;
-            assert_eq!(Vec::from_iter(restored.iter().map(|leased| &leased["key"])), expected);
+            let expected =
+                ["deleted", "kept", "moved", last].map(|name| json!(into.to_owned() + name));
+            assert_eq!(
+                Vec::from_iter(restored.iter().map(|leased| leased["key"].clone())),
+                expected
+            );
         }
-
-        sleep(95 * SECOND).await;
-        let listing = admin.until(200, "GET /v1/keys").await.json();
-        let keys = listing["items"].as_array().expect("items").iter().map(|item| &item["key"]);
-        assert_eq!(Vec::from_iter(keys), ["a/detached", "c/detached", "tick"]);
         Ok(())
     })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use plinth_backup::MemoryBucket;
-use plinth_system_config::{Feature, ShardMap};
+use plinth_system_config::ShardMap;
 use plinth_test_simulation::Shape;
 use plinth_types::Tag;
 use serde_json::{Value, json};
@@ -276,29 +276,19 @@ fn revocations_that_race_for_a_busy_lease_leave_no_revision_without_an_event() {
 }
 
 #[test]
-fn the_revision_does_not_go_back_when_the_format_level_is_raised() {
-    let mut shape = Shape::default();
-    shape.tuning.first_level = Feature::LastChange.level() - 1;
-    simulate(&shape, async |bed| {
+fn old_data_without_a_revision_gets_one_above_all_its_versions() {
+    simulate(&Shape { recorded_level: Some(17), ..Shape::default() }, async |bed| {
         let client = &bed.anonymous;
-        let written = put(client, A).await;
-        call(client, "lease/grant", json!({"ID": 7, "TTL": 600})).await;
-        let before = current_revision(client).await;
-        assert!(before > written, "below the level, a header has the read version");
+        let first = current_revision(client).await;
+        let all = call(client, "kv/range", json!({"key": ALL, "range_end": ALL})).await;
+        let keys = all["kvs"].as_array().expect("keys").iter();
+        let newest = keys.map(|key| number(&key["mod_revision"])).max().expect("a key");
+        assert!(first > newest, "{first} after {newest}");
 
-        let order = json!({"level": Feature::LastChange.level()});
-        bed.service
-            .with("if-match", "*")
-            .until(200, &format!("PUT /v1/format_level {order}"))
-            .await;
-        let database = bed.database();
-        let mut layouts = database.layouts();
-        let is_raised =
-            layouts.wait_for(|it| it.as_ref().is_some_and(|it| it.supports(Feature::LastChange)));
-        drop(is_raised.await.expect("a layout"));
-
+        // The recording's short leases end.
+        sleep(20 * SECOND).await;
         let raised = current_revision(client).await;
-        assert!(raised > before, "{raised} after {before}");
+        call(client, "lease/grant", json!({"ID": 7, "TTL": 600})).await;
         call(client, "lease/keepalive", json!({"ID": 7})).await;
         assert_revision(bed, raised, "a renewal").await;
 

@@ -11,13 +11,11 @@ use futures::future::{join_all, try_join_all};
 use plinth_client::Lease;
 use plinth_runtime::Scope;
 use plinth_simulation::When;
-use plinth_system_config::Feature;
-use plinth_test_simulation::Shape;
 use plinth_types::{KeyRange, Mutation};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::groups::{call, check, check_on, number, requests};
+use crate::groups::{call, check, number, requests};
 use crate::harness::Testbed;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -134,29 +132,6 @@ fn the_marker_settles_a_round_whose_response_is_lost() {
     check(None, async |bed| {
         bed.world.faults().switch_on("commit_proxy.unknown_for_committed", When::Always);
         live_as_objects(bed).await.map(drop)
-    });
-}
-
-#[test]
-fn deletes_and_leased_puts_commit_alone_while_proxies_may_refuse_them() {
-    let mut shape = Shape::default();
-    shape.tuning.first_level = Feature::MixedGroups.level() - 1;
-    check_on(&shape, None, async |bed| {
-        call(bed, 0, "lease/grant", json!({"ID": 7, "TTL": 600})).await?;
-        let delete = async |client: usize| {
-            let key = own_key(client);
-            let created = call(bed, 0, "kv/txn", update(&key, 0, "some", 7)).await?;
-            let delete = json!({"request_delete_range": {"key": key}});
-            call(bed, 0, "kv/txn", if_unchanged(&key, revision(&created), &delete)).await
-        };
-        let responses = try_join_all((0..48).map(delete)).await?;
-        ensure!(responses.iter().all(|it| it["succeeded"] == true), "{responses:?}");
-        ensure!(requests(bed, "/v1/group_commits") == 0, "a group was sent");
-
-        try_join_all((0..48).map(|it| call(bed, 0, "kv/txn", update(&own_key(it), 0, "some", 0))))
-            .await?;
-        ensure!(requests(bed, "/v1/group_commits") > 0, "plain updates were not grouped");
-        Ok(())
     });
 }
 

@@ -157,7 +157,9 @@ fn a_lost_configuration_is_restored_while_shards_change() {
 #[test]
 fn recorded_clusters_of_old_levels_are_migrated_and_raised_during_failures() {
     let mut outcomes = Vec::new();
-    for (variant, seed) in [(Variant::Level4, 1), (Variant::Level7, 2), (Variant::Level11, 3)] {
+    let variants =
+        [Variant::Level4, Variant::Level7, Variant::Level11, Variant::Level17, Variant::Level22];
+    for (variant, seed) in variants.into_iter().zip(1..) {
         outcomes.extend(variant_passes(variant, seed, &["operator.raised", "model.commit"]));
     }
 
@@ -168,7 +170,7 @@ fn recorded_clusters_of_old_levels_are_migrated_and_raised_during_failures() {
 
 #[test]
 fn the_format_level_of_the_previous_release_is_raised_during_failures() {
-    variant_passes(Variant::Level22, 1, &["operator.raised", "model.commit"]);
+    variant_passes(Variant::Level27, 1, &["operator.raised", "model.commit"]);
 }
 
 #[test]
