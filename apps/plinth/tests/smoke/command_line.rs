@@ -51,6 +51,7 @@ fn commands_share_their_habits() -> Outcome {
     let here = directory.path();
     let cluster = start(here, &[])?;
 
+    tuples_form_folders_in_json(here)?;
     the_local_port_is_found(here, &cluster)?;
     parameters_take_units(here)?;
     exit_statuses_differ(here)?;
@@ -58,6 +59,20 @@ fn commands_share_their_habits() -> Outcome {
     a_load_keeps_to_its_cluster_and_spares_existing_keys(here)?;
     a_watch_prints_every_value(here, &cluster)?;
     cluster.stop()
+}
+
+/// Needs an empty cluster, and leaves it so.
+fn tuples_form_folders_in_json(here: &Path) -> Outcome {
+    // The tuple `("job", 7)`, which has no slash.
+    let key = r"\x02job\x00\x15\x07";
+    printed(here, &format!("put -e {key} value"))?;
+
+    eventually("the tuple's folder is listed", || {
+        let usage: serde_json::Value = serde_json::from_str(&printed(here, "du --json")?)?;
+        ensure!(usage["folders"][0]["keys"] == 1, "{usage}");
+        Ok(())
+    })?;
+    printed(here, &format!("delete -e {key}")).map(drop)
 }
 
 fn the_local_port_is_found(here: &Path, cluster: &Cluster) -> Outcome {
