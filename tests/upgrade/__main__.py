@@ -3,6 +3,8 @@
 The previous release founds the cluster and starts a backup. Each release must read all that the other has stored, and
 nothing acknowledged may be lost or applied twice. Then the format level is raised, after which the previous release
 must refuse the data and leave it intact. Each release also restores the backup that both have written.
+
+Two shorter trials follow, in the modules `reachable` and `refusals`.
 """
 
 import argparse
@@ -15,7 +17,7 @@ from pathlib import Path
 
 from harness import CheckError, require, wait_for
 
-from . import majority, reachable
+from . import majority, reachable, refusals
 from .cluster import NODES, Cluster
 from .contents import Contents, verify_values
 from .load import PREFIXES, TRANSACTIONS, Load, differences, transaction
@@ -93,7 +95,6 @@ def raise_level(cluster: Cluster, load: Load) -> None:
     wait_for("the format level can be raised", lambda: cluster.attempt("config", "raise").returncode == 0)
     require(level(cluster) > old_level, "the previous release already has the newest format level")
 
-    # Some features begin only with an epoch, so the change may cause a recovery.
     load.advance()
     cluster.wait_until_ready()
     print(f"the format level is raised to {level(cluster)}")
@@ -204,6 +205,7 @@ def main() -> None:
             restore(cluster, copy)
         cluster.crash()
         reachable.upgrade(work / "reachable", old, new)
+        refusals.upgrade(work / "refusals", old, new)
     except CheckError as error:
         sys.exit(f"FAILED: {error}\nthe data and logs are in {work}")
     finally:
