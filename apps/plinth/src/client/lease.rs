@@ -168,3 +168,54 @@ impl Renewer {
         result.map(|_| sent_at)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader};
+    use std::net::TcpListener;
+
+    use plinth_types::Key;
+    use serde_json::Value;
+
+    use super::*;
+
+    const LEASE: LeaseId = LeaseId(1);
+
+    /// Starts a gateway whose lease has the keys `a` and `b` at version 7, in a page each. Before
+    /// the second page is read, one transaction replaces both by `c`.
+    fn changing_lease(keeps_version: bool) -> AskArgs {
+        let page = |key: &str, more: bool| -> Value {
+            json!({"lease": LEASE, "ttl": "10s", "renewed": "5", "keys": [key], "more": more})
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = listener.local_addr().unwrap().to_string();
+
+        std::thread::spawn(move || {
+            for mut connection in listener.incoming().flatten() {
+                let lines = BufReader::new(&connection).lines().map_while(Result::ok);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let (code, body) = match &head[0] {
+                    line if line.contains("/v1/read_version") => (200, json!({"version": "7"})),
+                    line if !line.contains("after=a") => (200, page("a", true)),
+                    line if !line.contains("at=7") => (200, page("c", false)),
+                    _ if keeps_version => (200, page("b", false)),
+                    _ => (410, json!({"code": "history_gone"})),
+                };
+
+                let body = body.to_string();
+                let head = format!("HTTP/1.1 {code} x\r\ncontent-length: {}\r\n", body.len());
+                write!(connection, "{head}connection: close\r\n\r\n{body}").unwrap();
+            }
+        });
+        AskArgs { url, ..AskArgs::default() }
+    }
+
+    #[test]
+    fn a_lease_is_shown_at_one_version_or_not_at_all() {
+        let shown = status(&changing_lease(true), LEASE).unwrap();
+        assert_eq!(shown.keys, [Key::from("a"), Key::from("b")]);
+
+        let refused = status(&changing_lease(false), LEASE).unwrap_err();
+        assert!(refused.message.contains("at one version"), "{}", refused.message);
+    }
+}

@@ -55,6 +55,7 @@ fn commands_share_their_habits() -> Outcome {
     the_local_port_is_found(here, &cluster)?;
     parameters_take_units(here)?;
     exit_statuses_differ(here)?;
+    a_lease_is_read_at_a_named_version(here, &cluster)?;
     a_lock_without_a_ticket_must_be_asked_for(here)?;
     a_load_keeps_to_its_cluster_and_spares_existing_keys(here)?;
     a_watch_prints_every_value(here, &cluster)?;
@@ -106,6 +107,25 @@ fn the_local_port_is_found(here: &Path, cluster: &Cluster) -> Outcome {
         ensure!(named.stdout == b"yes", "{named:?}");
         other.stop()?;
     }
+    Ok(())
+}
+
+fn a_lease_is_read_at_a_named_version(here: &Path, cluster: &Cluster) -> Outcome {
+    let get = |path: &str| -> anyhow::Result<serde_json::Value> {
+        let response = cluster.http().get(format!("{}{path}", cluster.gateway()?)).send()?;
+        Ok(serde_json::from_str(&response.text()?)?)
+    };
+    let granted = printed(here, "lease grant 1h")?;
+    let lease = granted.trim();
+
+    printed(here, &format!("put leased/a 1 --lease {lease}"))?;
+    let read = get("/v1/read_version")?;
+    let version = read["version"].as_str().context("no version")?;
+    printed(here, &format!("put leased/b 1 --lease {lease}"))?;
+
+    let page = get(&format!("/v1/leases/{lease}?at={version}"))?;
+    ensure!(page["keys"] == serde_json::json!(["leased/a"]), "{page}");
+    printed(here, &format!("lease revoke {lease} --yes"))?;
     Ok(())
 }
 
