@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
+use plinth_api::gateway::ReadVersionAnswer;
 use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseStatus, Ttl};
+use plinth_types::Version;
 use reqwest::Method;
 use serde_json::json;
 use tokio::time::Instant;
@@ -90,12 +92,36 @@ pub(super) fn discard(ask: &AskArgs, lease: LeaseId) {
     let _ = exchange(ask, &path_of(lease), &sent, Duration::from_secs(2));
 }
 
-/// Reads a lease with all pages of its keys.
+/// Reads a lease with all of its keys, as they were at one version.
 fn status(ask: &AskArgs, lease: LeaseId) -> Result<LeaseStatus, Refused> {
-    let mut status: LeaseStatus = insist(ask, &path_of(lease), &Sent::Nothing)?.read()?;
+    let first: LeaseStatus = insist(ask, &path_of(lease), &Sent::Nothing)?.read()?;
+    if !first.more {
+        return Ok(first);
+    }
+
+    // A page does not name its version, so the first one is read again.
+    let latest: ReadVersionAnswer = insist(ask, "/v1/read_version", &Sent::Nothing)?.read()?;
+    all_pages(ask, lease, Some(latest.version)).map_err(|refused| {
+        if !refused.is(ErrorCode::HistoryGone) {
+            return refused;
+        }
+        refused.reworded(format!(
+            "cannot list the keys of lease {lease} at one version, because that version expired \
+             before the last page; try again, or list the keys by their prefix with `plinth list`"
+        ))
+    })
+}
+
+/// Reads a lease with all pages of its keys. Without `at`, each page has its own version.
+fn all_pages(ask: &AskArgs, lease: LeaseId, at: Option<Version>) -> Result<LeaseStatus, Refused> {
+    let at = at.map(|version| format!("at={version}&")).unwrap_or_default();
+    let first = format!("{}?{at}", path_of(lease));
+
+    let mut status: LeaseStatus =
+        insist(ask, first.trim_end_matches(['?', '&']), &Sent::Nothing)?.read()?;
     while let Some(last) = status.keys.last().filter(|_| status.more) {
         let after = percent_encode(last.as_bytes(), NON_ALPHANUMERIC);
-        let path = format!("{}?after={after}", path_of(lease));
+        let path = format!("{first}after={after}");
         let page: LeaseStatus = insist(ask, &path, &Sent::Nothing)?.read()?;
         status.keys.extend(page.keys);
         status.more = page.more;
@@ -104,7 +130,8 @@ fn status(ask: &AskArgs, lease: LeaseId) -> Result<LeaseStatus, Refused> {
 }
 
 fn loss_by_revocation(ask: &AskArgs, lease: LeaseId) -> Result<Option<String>, Refused> {
-    Ok(match status(ask, lease)?.keys.as_slice() {
+    // The keys can change until the revocation anyway, and an expired version must not prevent it.
+    Ok(match all_pages(ask, lease, None)?.keys.as_slice() {
         [] => None,
         [key] => Some(format!("delete the key '{}'", escape(key.as_bytes()))),
         keys => Some(format!("delete the {} keys of lease {lease}", keys.len())),

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use plinth_api::ErrorCode;
 use plinth_api::gateway::Action;
 use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, LeaseStatus, Ttl};
-use plinth_client::Transaction;
+use plinth_client::{ClientError, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
-use plinth_types::{Key, KeyRange};
+use plinth_types::{Key, KeyRange, Version};
 use tokio::time::Instant;
 
 use super::idempotency::{before_lookup, look_up};
@@ -105,26 +106,51 @@ pub(crate) async fn lease(
     scoped: &Scoped<'_>,
     id: LeaseId,
     after: Option<Key>,
+    at: Option<Version>,
 ) -> Result<LeaseStatus, Failure> {
     authorize_lease(scoped, Permission::Read, id)?;
-    let read = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
-        let lease = transaction.lease(id).await?.ok_or_else(|| ended(id))?;
-        let version = transaction.read_version().await?;
-        let lease = scoped.database().last_renewal(id, lease, version, scoped.deadline()).await?;
+    scoped.may_read_at(&KeyRange::user_keys(), at)?;
 
-        let mut rest = KeyRange::user_keys();
-        rest.from = after.as_ref().map(Key::successor).unwrap_or_default();
-        loop {
-            let (mut keys, more) = transaction.keys_of_lease_in(id, &rest).await?;
-            rest.from = keys.last().map(Key::successor).unwrap_or_default();
-            keys.retain(|key| scoped.authorize_read(&KeyRange::single(key)).is_ok());
-            if !more || !keys.is_empty() {
-                let (ttl, renewed) = (lease.ttl, lease.renewed.version);
-                return Ok::<_, BodyError>(LeaseStatus { lease: id, ttl, renewed, keys, more });
+    let read = scoped.database().run(scoped.deadline(), async |transaction: Transaction| {
+        if let Some(version) = at {
+            transaction.set_read_version(version);
+        }
+        match (read_page(scoped, &transaction, id, after.as_ref()).await, at) {
+            // Another attempt would read at the same version.
+            (Err(BodyError::Client(ClientError::TooOld)), Some(version)) => {
+                let detail = format!(
+                    "version {version} is too old, because leases have no history; begin again \
+                     at a new version"
+                );
+                Err(BodyError::Failure(Failure::new(ErrorCode::HistoryGone, detail)))
             }
+            (page, _) => page,
         }
     });
     Ok(read.await?)
+}
+
+async fn read_page(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction,
+    id: LeaseId,
+    after: Option<&Key>,
+) -> Result<LeaseStatus, BodyError> {
+    let lease = transaction.lease(id).await?.ok_or_else(|| ended(id))?;
+    let version = transaction.read_version().await?;
+    let lease = scoped.database().last_renewal(id, lease, version, scoped.deadline()).await?;
+
+    let mut rest = KeyRange::user_keys();
+    rest.from = after.map(Key::successor).unwrap_or_default();
+    loop {
+        let (mut keys, more) = transaction.keys_of_lease_in(id, &rest).await?;
+        rest.from = keys.last().map(Key::successor).unwrap_or_default();
+        keys.retain(|key| scoped.authorize_read(&KeyRange::single(key)).is_ok());
+        if !more || !keys.is_empty() {
+            let (ttl, renewed) = (lease.ttl, lease.renewed.version);
+            return Ok(LeaseStatus { lease: id, ttl, renewed, keys, more });
+        }
+    }
 }
 
 /// Refuses to attach keys to leases that have ended or belong to another user.

@@ -16,12 +16,17 @@ use crate::http::request::{Expected, Listing};
 const LONGEST: Duration = Duration::from_secs(30);
 pub(super) const EVENT_STREAM: &str = "text/event-stream";
 
-/// The key after which the listing of a lease's keys continues.
-pub(crate) struct AfterKey(pub(crate) Option<Key>);
+/// The request for a page of a lease's keys.
+pub(crate) struct GetLease {
+    /// The key after which the listing continues.
+    pub(crate) after: Option<Key>,
+    /// The version to read at, instead of the latest.
+    pub(crate) at: Option<Version>,
+}
 
-impl Parse for AfterKey {
-    fn parse(input: &mut Input<'_>) -> Result<AfterKey, Failure> {
-        Ok(AfterKey(input.bytes("after").map(Key::from)))
+impl Parse for GetLease {
+    fn parse(input: &mut Input<'_>) -> Result<GetLease, Failure> {
+        Ok(GetLease { after: input.bytes("after").map(Key::from), at: at(input)? })
     }
 }
 

@@ -12,7 +12,7 @@ use super::admission::{Admitted, Renewing};
 use super::codes::{COMMIT, ONCE, READ};
 use crate::core::leases::revoke_lease;
 use crate::http::execute::{lease_list, leases};
-use crate::http::parse::{AfterKey, IdempotencyHeader, Parsed};
+use crate::http::parse::{GetLease, IdempotencyHeader, Parsed};
 use crate::http::request::{IdempotencyKey, LeaseQuery};
 use crate::http::respond;
 use crate::http::state::HttpGateway;
@@ -23,7 +23,14 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .user(routes!(list).fails(READ))
         .user(routes!(grant).fails(READ).fails(ONCE).fails(COMMIT).fails(unknown))
         .user(
-            routes!(lease, renew, revoke)
+            routes!(lease)
+                .fails(READ)
+                .fails(COMMIT)
+                .fails(unknown)
+                .fails(&[ErrorCode::DeadlineExceeded, ErrorCode::HistoryGone]),
+        )
+        .user(
+            routes!(renew, revoke)
                 .fails(READ)
                 .fails(COMMIT)
                 .fails(unknown)
@@ -82,16 +89,17 @@ async fn renew(
 /// Returns a lease and a page of its keys.
 #[utoipa::path(get, path = "/v1/leases/{lease}", operation_id = "get_lease", tag = "leases",
     params(("lease" = LeaseId, Path, description = "The lease's id"),
-        ("after" = Option<String>, Query, description = "List the keys after this one")),
+        ("after" = Option<String>, Query, description = "List the keys after this one"),
+        ("at" = Option<String>, Query, description = "Read at this version from `/v1/read_version`, so that all pages show one state. Leases have no history, so after about 5 s this fails with `history_gone`. By default, each page is read at the latest version.")),
     responses((status = 200, body = LeaseStatus)))]
 async fn lease(
     admitted: Admitted,
     Path(id): Path<String>,
-    Parsed(AfterKey(after)): Parsed<AfterKey>,
+    Parsed(GetLease { after, at }): Parsed<GetLease>,
 ) -> Answer<LeaseStatus> {
     let id = parsed(&id)?;
     let request =
-        async { leases::lease(&admitted.authenticate(&()).await?, id, after).await.map(Json) };
+        async { leases::lease(&admitted.authenticate(&()).await?, id, after, at).await.map(Json) };
     admitted.observe("lease get", pin!(request)).await
 }
 
