@@ -31,6 +31,30 @@ fn a_script_with_an_unreadable_line_fails() -> Outcome {
 }
 
 #[test]
+fn a_script_with_invalid_utf16_stores_nothing() -> Outcome {
+    let committed = json!({"version": "9", "versionstamp": "0".repeat(20), "reads": []});
+    let gateway = Gateway::start(&json!({"POST /v1/transactions": committed}))?;
+    let utf16 = |last: u16| -> Vec<u8> {
+        let units = "\u{feff}put a ".encode_utf16().chain([last, u16::from(b'\n')]);
+        units.flat_map(u16::to_le_bytes).collect()
+    };
+
+    let lone_surrogate = 0xd800;
+    for (script, is_valid) in [
+        (utf16(lone_surrogate), false),
+        (utf16(u16::from(b'1')), true),
+        ("put a \u{fffd}\n".as_bytes().to_vec(), true),
+        ("\u{feff}put a \u{fffd}\n".as_bytes().to_vec(), true),
+    ] {
+        std::fs::write(gateway.directory.path().join("script"), &script)?;
+        let (status, text) = gateway.script("plinth shell < script")?;
+        ensure!(gateway.changes().len() == usize::from(is_valid), "{script:?}: {text}");
+        ensure!(is_valid || (status == 1 && text.contains("invalid UTF-16")), "{text}");
+    }
+    Ok(())
+}
+
+#[test]
 fn an_incomplete_report_is_printed_and_fails() -> Outcome {
     let missing = json!([{"gateway": "gateway-1@node-2", "reason": "no response"}]);
     let unmeasured = json!([{"range": {"from": "m", "to": "n"}, "reason": "no response"}]);
