@@ -30,6 +30,7 @@ use plinth_api::leases::Ttl;
 use plinth_types::{Key, Value};
 
 pub use reader::Reader;
+pub use source::Decoding;
 pub use writer::{Compressor, Writer};
 
 /// The longest label of a lease, in bytes.

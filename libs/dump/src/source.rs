@@ -16,11 +16,44 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 type Input<'a> = Box<dyn Read + 'a>;
 
+/// The encoding that a text's byte-order mark has named.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Decoding {
+    /// True if the text is in UTF-16, whose decoder turns invalid bytes into U+FFFD.
+    is_utf16: bool,
+}
+
+impl Decoding {
+    /// Returns the input without its byte-order mark, decoded as it arrives if it is in UTF-16.
+    /// Anything else passes through unchanged, so that an invalid byte is an error of its line.
+    ///
+    /// # Errors
+    /// The first two bytes cannot be read.
+    pub fn begin<'a>(input: Box<dyn Read + 'a>) -> io::Result<(Decoding, Box<dyn Read + 'a>)> {
+        let (mark, input) = peek(input, 2)?;
+        let is_utf16 = Encoding::for_bom(&mark).is_some_and(|(encoding, _)| encoding != UTF_8);
+        let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input);
+        Ok((Decoding { is_utf16 }, Box::new(text)))
+    }
+
+    /// Checks a part of the decoded text.
+    ///
+    /// # Errors
+    /// The decoder may have replaced invalid UTF-16 in it.
+    pub fn check(self, text: &[u8]) -> Result<(), String> {
+        if self.is_utf16 && String::from_utf8_lossy(text).contains(char::REPLACEMENT_CHARACTER) {
+            let reason = "the text has invalid UTF-16, or the character U+FFFD that stands for it; \
+                correct it, or save the file as UTF-8 if that character is meant";
+            return Err(reason.to_owned());
+        }
+        Ok(())
+    }
+}
+
 /// A file's text, as UTF-8 that has not been validated.
 pub(crate) struct Source<'a> {
     input: BufReader<Input<'a>>,
-    /// True if the file is in UTF-16, whose decoder turns invalid bytes into U+FFFD.
-    is_utf16: bool,
+    decoding: Decoding,
     /// The line of the next byte.
     line: u64,
     /// The line on which the current record begins.
@@ -48,10 +81,8 @@ impl<'a> Source<'a> {
             ));
         }
 
-        // UTF-8 passes through unchanged, so that an invalid byte is an error of its record.
-        let is_utf16 = Encoding::for_bom(&magic).is_some_and(|(encoding, _)| encoding != UTF_8);
-        let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input);
-        let (head, input) = peek(Box::new(text), BUFFER_BYTES)?;
+        let (decoding, text) = Decoding::begin(input)?;
+        let (head, input) = peek(text, BUFFER_BYTES)?;
 
         // A value may have NULs, but no format begins with one.
         if head.iter().take(4).any(|byte| *byte == 0) {
@@ -62,7 +93,7 @@ impl<'a> Source<'a> {
         }
 
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Ok((Source { input, is_utf16, line: 1, record_line: 1, overlong: None }, head))
+        Ok((Source { input, decoding, line: 1, record_line: 1, overlong: None }, head))
     }
 
     /// As [`Source::read_line`], for the line with which a record begins.
@@ -84,12 +115,7 @@ impl<'a> Source<'a> {
 
     /// Refuses a part of a record in which the decoder may have replaced invalid UTF-16.
     pub(crate) fn check_decoding(&self, text: &[u8]) -> Result<(), ReadError> {
-        if self.is_utf16 && String::from_utf8_lossy(text).contains(char::REPLACEMENT_CHARACTER) {
-            let reason = "the text has invalid UTF-16, or the character U+FFFD that stands for it; \
-                correct the record, or save the file as UTF-8 if that character is meant";
-            return Err(self.bad_record(reason.to_owned()));
-        }
-        Ok(())
+        self.decoding.check(text).map_err(|reason| self.bad_record(reason))
     }
 
     pub(crate) fn bad_record(&self, reason: String) -> ReadError {

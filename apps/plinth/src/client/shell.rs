@@ -23,7 +23,10 @@ use session::Session;
 /// Carries out lines until they end. What a pipe or a file says ends with the first line that fails.
 pub(crate) fn shell(args: &ShellArgs) -> ExitCode {
     let mut session = Session::new(&args.ask);
-    let mut input = Input::new(&args.ask);
+    let mut input = match Input::new(&args.ask) {
+        Ok(input) => input,
+        Err(refused) => return failed(refused),
+    };
     loop {
         let line = match input.line(prompt(&session)) {
             Ok(Some(line)) => line,
