@@ -96,19 +96,28 @@ impl Topology {
         self.live.recorded.config.supports(feature)
     }
 
-    /// Refuses a cluster of an earlier release that serves at a level whose services would misread this client's requests.
+    /// Refuses a cluster of an earlier release whose configuration this release would misread.
     ///
-    /// A cluster that accepts no commits yet passes, because its first recovery may be about to raise the level.
+    /// A cluster that accepts no commits yet passes, because its first recovery may be about to migrate it.
     pub(crate) fn check_level(&self) -> Result<(), ClientError> {
-        let level = self.live.recorded.config.format_level;
-        if level >= SERVED_LEVEL || !self.live.accepting_commits {
+        if !self.live.accepting_commits {
             return Ok(());
         }
 
-        let detail = format!(
-            "the cluster is at format level {level}, and this client needs {SERVED_LEVEL}: once every node runs \
-             release 0.5.0, run `plinth config raise {SERVED_LEVEL}`"
-        );
+        let config = &self.live.recorded.config;
+        let level = config.format_level;
+        let detail = if level < SERVED_LEVEL {
+            format!(
+                "the cluster is at format level {level}, and this client needs {SERVED_LEVEL}: once every node runs \
+                 release 0.5.0, run `plinth config raise {SERVED_LEVEL}`"
+            )
+        } else if config.parameters.legacy_versionstamps != 0 {
+            "the cluster has legacy_versionstamps=1, which this release does not support: clear it \
+             through a node of release 0.5.0"
+                .to_owned()
+        } else {
+            return Ok(());
+        };
         Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::Unsatisfiable, detail))))
     }
 

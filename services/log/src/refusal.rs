@@ -98,7 +98,7 @@ pub enum Refusal {
     BadConfig(String),
     /// A director of an earlier release has begun an epoch at a level that no longer serves.
     #[error(
-        "the cluster's format level is {0}, which is too low for this release: run `plinth config raise` with 0.5.0, or upgrade every node"
+        "the cluster's format level is {0}, which is too low for this release: put 0.5.0 back on this node and run `plinth config raise`, or upgrade every node"
     )]
     OldLevel(u32),
     /// The directory's content is damaged.

@@ -73,8 +73,14 @@ pub(crate) async fn run(
             }
         };
         if let Err(error) = convert_rows(&context, &store, commands).await {
+            let remedy = if matches!(error, StoreError::Corrupt { .. }) {
+                "if other nodes have copies, move the directory away; otherwise start release \
+                 0.5.0, which serves the undamaged keys, and export them"
+            } else {
+                "free or repair the disk, and the next start continues"
+            };
             return Exit::failure(format!(
-                "can't bring the rows of {path} to the current format: {error}"
+                "can't bring the rows of {path} to the current format: {error}; {remedy}"
             ));
         }
 

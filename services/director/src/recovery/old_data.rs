@@ -5,7 +5,7 @@
 //! nothing else needs to wait.
 
 use plinth_api::diagnosis::Blocker;
-use plinth_system_config::SERVED_LEVEL;
+use plinth_system_config::{FORMAT_LEVEL, SERVED_LEVEL};
 use tokio::time::sleep;
 
 use super::locking::Locked;
@@ -17,30 +17,43 @@ use crate::epoch::context::EpochContext;
 pub(super) async fn prepare(ctx: &EpochContext, locked: &Locked) {
     let Some(previous) = &locked.recorded else { return };
 
+    let effects = previous.config.migration_effects();
+    if effects.is_empty() {
+        return;
+    }
+
     let level = previous.config.format_level;
+    await_upgrade(ctx, level).await;
     if level < SERVED_LEVEL {
-        await_readers(ctx, level).await;
         tracing::warn!(
             "this recovery is about to raise the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
         );
     }
-    for effect in previous.config.migration_effects() {
+    for effect in effects {
         tracing::warn!("after this recovery, {effect}");
     }
 }
 
-/// Waits while this recovery would raise the level beside a node that cannot read it. A node that does not report is no
-/// obstacle, because the coordinators refuse its reports if it returns with such a release.
-async fn await_readers(ctx: &EpochContext, level: u32) {
+/// Waits while any node reports an earlier release. A migration cannot be undone, so it must not
+/// happen in a rolling upgrade that has passed the foreman's guard for lack of a response.
+///
+/// A node that does not report is no obstacle. If it returns with a release that cannot read the
+/// new level, the coordinators refuse its reports.
+async fn await_upgrade(ctx: &EpochContext, level: u32) {
     loop {
         let nodes = ctx.nodes();
-        let outdated = nodes.nodes().filter(|report| report.runs_release_below(SERVED_LEVEL));
+        let outdated = nodes.nodes().filter(|report| report.runs_release_below(FORMAT_LEVEL));
         let outdated: Vec<_> = outdated.map(|report| &report.node).collect();
         let Some(first) = outdated.first() else { break };
 
+        let subject = if level < SERVED_LEVEL {
+            format!("the format level must rise from {level} to {SERVED_LEVEL}")
+        } else {
+            "legacy_versionstamps must be cleared".to_owned()
+        };
         let reason = format!(
-            "the format level must rise from {level} to {SERVED_LEVEL}, but {first} runs a release that cannot read it: \
-             stop or upgrade that node"
+            "{subject} for good, but {first} runs an earlier release: stop or upgrade that node, \
+             or put the earlier release back on all nodes"
         );
         ctx.blocked(Blocker::new(reason).blaming(outdated));
         sleep(RETRY).await;

@@ -67,10 +67,11 @@ fn to(level: u32) -> RaiseLevel {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_recovery_raises_an_old_level_once_no_reporting_node_is_too_old() {
+async fn the_first_recovery_raises_an_old_level_once_no_node_reports_an_earlier_release() {
     let neighbours = one_epoch_at_level_1().await;
     let before = neighbours.world().recorded.clone().unwrap();
-    neighbours.world().reads.insert("node-2".to_owned(), Some(15));
+    // That release could read the new level, but its operator has not asked for it.
+    neighbours.world().reads.insert("node-2".to_owned(), Some(SERVED_LEVEL));
     let director = Director::appointed(&neighbours, &[]).await;
 
     let target = Target::from(director.context.pid());
