@@ -55,8 +55,9 @@ const EFFECTS: [(u32, &str); 8] = [
     ),
     (
         27,
-        "unless forbid_standbys is set, the forced promotion of a standby also stops a primary \
-         whose backup was stopped or moved",
+        "a standby of this cluster stops following until its own level is raised, and unless \
+         forbid_standbys is set, its forced promotion also stops a primary whose backup was \
+         stopped or moved",
     ),
 ];
 

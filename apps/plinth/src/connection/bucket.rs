@@ -22,7 +22,7 @@ use plinth_types::{Key, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::{AccessArgs, FromArgs};
-use crate::output::size;
+use crate::output::{note, size};
 
 /// Returns a location that also works in a gateway, which has another directory and environment.
 pub(crate) fn location(url: &str, access: &AccessArgs) -> anyhow::Result<Location> {
@@ -142,6 +142,13 @@ impl Source {
         })?;
         plan.restore.version_floor =
             plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
+        if original.parameters.legacy_versionstamps != 0 {
+            note!(
+                "warning: the original had legacy_versionstamps=1, which is not restored: send \
+                 \"offset\": 0 with a versionstamp that replaces the first ten bytes"
+            );
+        }
+
         Ok(Some(Source {
             at: args.at.map(|at| at.to_string()),
             plan,
