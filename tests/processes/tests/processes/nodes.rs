@@ -100,7 +100,7 @@ fn move_about(cluster: &Cluster) -> Outcome {
         Ok(())
     })?;
     refused(cluster, &["remove", "node-3"], "coordinator-1@node-3 is still there")?;
-    done(cluster, &["use", "node-3"], "is in use")?;
+    done(cluster, &["undrain", "node-3"], "is in use")?;
     done(cluster, &["drain", ADDED], "is durable")?;
     refused(cluster, &["remove", ADDED], "still there")?;
     left(cluster, ADDED, &[])?;
@@ -182,7 +182,7 @@ fn a_node_is_added_another_drained_and_the_added_one_removed_while_puts_go_on() 
     // It comes back with what it has.
     let _added = start_added(&cluster)?;
     is_harmless(&cluster)?;
-    done(&cluster, &["use", ADDED], "is in use")?;
+    done(&cluster, &["undrain", ADDED], "is in use")?;
     ensure!(ordered(&cluster, ADDED)?.is_none());
     cluster.stop()
 }
