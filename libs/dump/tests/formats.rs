@@ -239,8 +239,6 @@ fn a_bad_record_has_its_line_and_reading_continues() {
         (json(r#"{"key":"a","value":"","ttl":0}"#), "invalid ttl"),
         (json(r#"{"key":"a","value":"","lease":"x"}"#), "no ttl"),
         (json(r#"{"key":"a","#), "invalid JSON"),
-        (json("\u{feff}{}"), "byte-order mark"),
-        (json("\x1a"), "Ctrl-Z"),
         (json(&"{".repeat(11 << 20)), "longer than"),
         (csv(b"a"), "no value"),
         (csv(b"Key,Value,TTL,base64"), "repeats the header"),
@@ -261,6 +259,18 @@ fn a_bad_record_has_its_line_and_reading_continues() {
             panic!("{words}: {results:?}");
         };
         assert!(reason.contains(words) && *last == record("z", b""), "{words}: {reason}");
+    }
+}
+
+#[test]
+fn the_seam_of_joined_json_files_is_named() {
+    for (seam, words) in [("\u{feff}{}", "byte-order mark"), ("\x1a", "Ctrl-Z")] {
+        let good = r#"{"key":"a","value":""}"#;
+        let results = results(format!("{good}\n{seam}\n{good}").as_bytes());
+        let [Ok(_), Err(ReadError::Record { line: 2, reason }), Ok(_)] = &results[..] else {
+            panic!("{words}: {results:?}");
+        };
+        assert!(reason.contains(words), "{reason}");
     }
 }
 

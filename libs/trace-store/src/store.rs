@@ -397,8 +397,7 @@ mod tests {
             (system_id(2), 999, "recovery.lock_logs"),
             (system_id(3), 0, "PATCH /v1/config"),
             (4, 999, CONFIG_CHANGE),
-            // Release 0.2.0 puts the mark first.
-            (system_id(5) << 32, 0, "backup.snapshot"),
+            (system_id(5), 0, "backup.snapshot"),
         ];
         for (trace, parent, name) in kept {
             let steps = (2..200).map(|id| span(trace, id, 1, "step"));

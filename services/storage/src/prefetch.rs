@@ -464,6 +464,8 @@ mod tests {
     async fn a_pin_hides_a_row_that_was_flushed_after_it_was_fetched() {
         for (is_pinned, expected) in [(true, "new"), (false, "old")] {
             let (store, version) = (letters().await, Version(10));
+            let file_limits = Limits::default().file_limits();
+            let values = ValueStore::open(Arc::clone(&store), usize::MAX, file_limits).unwrap();
             let mut stream = Stream::restore(TAG, Position::default());
             let generation = Generation {
                 epoch: Epoch(1),
@@ -482,7 +484,7 @@ mod tests {
                 row_fields: false,
             };
             stream
-                .apply(&entry, &stream.unapplied(&entry), &*store, &mut RowBudget::of(1_000))
+                .apply(&entry, &stream.unapplied(&entry), &values, &mut RowBudget::of(1_000))
                 .unwrap();
             stream.advance(version, version, 0);
 
@@ -493,8 +495,6 @@ mod tests {
                 scan(KeyRange::all(), Direction::Forward, 100),
                 Cuts::default(),
             );
-            let file_limits = Limits::default().file_limits();
-            let values = ValueStore::open(Arc::clone(&store), usize::MAX, file_limits).unwrap();
             let flush = stream
                 .flush(
                     usize::MAX,

@@ -157,7 +157,8 @@ async fn a_level_is_raised_in_storage_before_it_is_answered_and_every_later_dire
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_level_that_can_not_be_is_refused_with_the_reason_and_changes_nothing() {
-    let neighbours = one_epoch_at_level_1().await;
+    let neighbours = one_epoch().await;
+    rewrite(&neighbours, |recorded| recorded.config.format_level = SERVED_LEVEL);
     let low = FORMAT_LEVEL - 1;
     neighbours.world().reads.insert("node-2".to_owned(), Some(low));
     let director = Director::appointed(&neighbours, &[]).await;

@@ -266,6 +266,15 @@ fn is_protected(shape: &Shape, fault: Option<&str>) -> bool {
     !shape.protected.is_empty() || shape.tuning.expects_users || fault == Some(PUBLIC)
 }
 
+/// Returns a cluster without power, whose disks are empty or recorded.
+fn new_cluster(world: &Simulation, shape: &Shape) -> anyhow::Result<Cluster> {
+    let mut cluster = Cluster::new(world, shape)?;
+    if let Some(level) = shape.recorded_level {
+        cluster.start_from(&Recording::load(level)?, &shape.disks)?;
+    }
+    Ok(cluster)
+}
+
 /// Runs `test` in a simulation with other options.
 pub(crate) fn simulate_with(
     options: Options,
@@ -280,11 +289,7 @@ pub(crate) fn simulate_with(
         switch_on(&world, fault);
     }
     let mut sim = world.sim();
-    let mut cluster = Cluster::new(&world, shape).expect("a cluster");
-    if let Some(level) = shape.recorded_level {
-        let recording = Recording::load(level).expect("a recording");
-        cluster.start_from(&recording, &shape.disks).expect("the recorded nodes");
-    }
+    let mut cluster = new_cluster(&world, shape).expect("a cluster");
     cluster.power_on(&mut sim);
     let (nodes, gateways): (Vec<_>, Vec<_>) =
         cluster.nodes().iter().map(|node| (node.id.clone(), node.gateway())).unzip();

@@ -60,7 +60,7 @@ impl Input<'_> {
         match read.map_err(unreadable)? {
             0 => Ok(None),
             // A value may have NULs, but no command begins with one.
-            _ if line.iter().take(2).any(|byte| *byte == 0) => Err(unreadable(
+            1..=BODY_LIMIT if line.iter().take(2).any(|byte| *byte == 0) => Err(unreadable(
                 "it begins with NUL bytes, so the script may be UTF-16 without a byte-order mark; \
                  save it as UTF-8",
             )),
