@@ -18,6 +18,13 @@ use crate::shards::Shards;
 const PAUSE_FACTOR: u32 = 50;
 /// Bounds that pause after a search that was slow for another reason.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The shortest pause while space is short, and commits may be waiting for the next round.
+const SHORTAGE_PAUSE: Duration = Duration::from_millis(250);
+/// The pause while there is garbage but no work. Another program may fill the disk meanwhile.
+const IDLE_PAUSE: Duration = Duration::from_secs(10);
+/// The time for which replaced values stay readable once the reserve is touched. Only a few files
+/// can then be rewritten before the first must be removed, so this sets the pace of commits.
+const RESERVE_READER_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct FileCollector {
     env: Arc<Env>,
@@ -25,6 +32,10 @@ pub(crate) struct FileCollector {
     reclaimer: Option<Reclaimer>,
     /// The time of the next round. `None` while there is no work, so that an idle storage sleeps.
     due: Option<Instant>,
+    /// The time of a round that looks for work although nothing has been written.
+    idle_due: Option<Instant>,
+    /// True if space was short when the last round began.
+    is_short: bool,
     round: InFlight<Box<FinishedRound>>,
     damage: Option<StoreError>,
 }
@@ -39,6 +50,8 @@ impl FileCollector {
             env,
             reclaimer: Some(reclaimer),
             due: None,
+            idle_due: None,
+            is_short: false,
             round: InFlight::new(),
             damage: None,
         }
@@ -58,13 +71,15 @@ impl FileCollector {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.due
+        self.due.or(self.idle_due)
     }
 
     pub(crate) fn on_timer(&mut self, shards: &mut Shards, now: Instant) {
-        if self.due.take_if(|due| *due <= now).is_none() {
+        if self.deadline().is_none_or(|due| due > now) {
             return;
         }
+        self.due = None;
+        self.idle_due = None;
         let Some(mut reclaimer) = self.reclaimer.take() else { return };
 
         // One large transaction can exceed the limit of the history for a while. Without an assignment, no limit is known.
@@ -76,9 +91,15 @@ impl FileCollector {
         };
 
         let hold_bytes = retention::hold(shards, spare_bytes).map_or(0, |hold| hold.bytes);
-        let space = Space { spare_bytes, history_bytes, hold_bytes };
 
-        let delay = reader_delay(shards);
+        // The director lets commits resume a quarter above the reserve.
+        let disk = self.env.disk_space();
+        let free_bytes = disk.map_or(u64::MAX, |disk| disk.free_bytes);
+        let is_short = disk.is_some_and(|disk| free_bytes < disk.reserve() + disk.reserve() / 4);
+        self.is_short = is_short;
+        let space = Space { spare_bytes, free_bytes, is_short, history_bytes, hold_bytes };
+
+        let delay = if spare_bytes == 0 { RESERVE_READER_DELAY } else { reader_delay(shards) };
         let released = reclaimer.release(&mut shards.streams_mut().collect::<Vec<_>>(), delay);
         self.round.push(async move {
             let result = reclaimer.run(released, space).await;
@@ -95,7 +116,15 @@ impl FileCollector {
         self.reclaimer = Some(reclaimer);
 
         let pause = match result {
-            Ok(Round { expiring, kept, garbage_bytes, damage, search_time, is_finished }) => {
+            Ok(Round {
+                expiring,
+                kept,
+                garbage_bytes,
+                has_garbage,
+                damage,
+                search_time,
+                is_finished,
+            }) => {
                 if let (None, Some(error)) = (&self.damage, &damage) {
                     tracing::error!(%error, "a value file is damaged");
                 }
@@ -107,7 +136,10 @@ impl FileCollector {
                     let tag = stream.tag();
                     stream.history_mut().expire_early(tag, &expiring, hold);
                 }
-                let pause = (search_time * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
+
+                self.idle_due = has_garbage.then(|| Instant::now() + IDLE_PAUSE);
+                let shortest = if self.is_short { SHORTAGE_PAUSE } else { CHECK_INTERVAL };
+                let pause = (search_time * PAUSE_FACTOR).clamp(shortest, LONGEST_PAUSE);
                 (!is_finished).then_some(pause)
             }
             Err(StoreError::Full { .. }) => Some(CHECK_INTERVAL),

@@ -40,6 +40,10 @@ const REMOVED_FILES: usize = 8;
 pub struct Space {
     /// The free bytes above the disk's reserve.
     pub spare_bytes: u64,
+    /// All free bytes, including the reserve.
+    pub free_bytes: u64,
+    /// True if so little is free that commits are refused, or would not resume after a refusal.
+    pub is_short: bool,
     /// The bytes that the history may take.
     pub history_bytes: u64,
     /// The garbage that held history may keep, or 0 without a hold.
@@ -84,11 +88,13 @@ pub struct Round {
     pub kept: KeptGarbage,
     /// The bytes of the files that no current row needs, as of the last census.
     pub garbage_bytes: u64,
+    /// True if any file has garbage, including those that take appends.
+    pub has_garbage: bool,
     /// A current value that the last census has found missing or corrupt.
     pub damage: Option<StoreError>,
     /// The time that it took to search the history.
     pub search_time: Duration,
-    /// True if another round would do nothing until a row is written.
+    /// True if another round would do nothing until a row is written, or the disk fills up.
     pub is_finished: bool,
 }
 
@@ -102,7 +108,7 @@ enum Stage {
     Found,
     /// Requests may hold stubs that they fetched before the census.
     Fenced(Vec<PinFence>),
-    /// Only changes up to each tag's version refer to the files. Transactions may read below it until this time.
+    /// Only changes up to each tag's version refer to the files. The time is that of those versions.
     Waiting(BTreeMap<Tag, Version>, Instant),
 }
 
@@ -124,7 +130,7 @@ impl Reclaimer {
     }
 
     /// Returns the emptied files that nothing in memory needs any more. Reads that would need them are refused from now on.
-    /// `streams` must be all of the store's, and `delay` must exceed the lifetime of a transaction.
+    /// `streams` must be all of the store's. A transaction that lasts longer than `delay` may fail.
     pub fn release(&mut self, streams: &mut [&mut Stream], delay: Duration) -> BTreeSet<u32> {
         let now = Instant::now();
         let mut released = BTreeSet::new();
@@ -136,11 +142,11 @@ impl Reclaimer {
                 streams.iter_mut().for_each(|stream| stream.prune_pins());
                 if fences.iter().all(PinFence::is_passed) {
                     let applied = streams.iter().map(|stream| (stream.tag(), stream.version()));
-                    *stage = Stage::Waiting(applied.collect(), now + delay);
+                    *stage = Stage::Waiting(applied.collect(), now);
                 }
             }
-            if let Stage::Waiting(applied, until) = stage
-                && *until <= now
+            if let Stage::Waiting(applied, since) = stage
+                && *since + delay <= now
             {
                 // On a quiet cluster, the window keeps its versions indefinitely.
                 for stream in streams.iter_mut() {
@@ -180,12 +186,18 @@ impl Reclaimer {
         let mut referred = referred.map_err(tables::unreadable)?;
         let search_time = began.elapsed();
         faults::on_referred_files(&self.runtime, &mut referred);
-        self.remove(released, &referred).await?;
+        let has_removed = self.remove(released, &referred).await?;
 
-        let sources =
-            self.census.sources(&referred, limits, self.move_budget(space, limits), space);
+        // A removal may have ended the shortage, and another loan would keep commits refused.
+        let budget =
+            if has_removed && space.is_short { 0 } else { self.move_budget(space, &referred) };
+        let sources = self.census.sources(&referred, limits, budget, space);
         if self.is_census_due(&sources, limits, space) {
-            self.take_census(&sources, limits).await?;
+            self.take_census(&sources).await?;
+        }
+
+        for file in self.census.take_files_to_seal(limits, space) {
+            self.store.files().seal(file);
         }
 
         let (expiring, kept) = self.census.expiring(&referred, limits, space);
@@ -193,6 +205,7 @@ impl Reclaimer {
             expiring,
             kept,
             garbage_bytes: self.census.garbage_bytes(),
+            has_garbage: self.census.files_with_garbage().next().is_some(),
             damage: self.census.damage(),
             search_time,
             is_finished: self.emptied.is_empty()
@@ -201,14 +214,15 @@ impl Reclaimer {
         })
     }
 
+    /// Returns true if it has removed a file.
     async fn remove(
         &mut self,
         mut files: BTreeSet<u32>,
         referred: &ReferredFiles,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
         files.retain(|file| !referred.contains_key(file));
         if files.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
 
         // The store first syncs the writes that have ended the references.
@@ -227,13 +241,18 @@ impl Reclaimer {
             emptied.files.retain(|file| !files.contains(file));
         }
         self.emptied.retain(|emptied| !emptied.files.is_empty());
-        Ok(())
+        Ok(true)
     }
 
-    /// Returns the bytes that may be moved now. A disk without spare space lends its reserve to one file at a time.
-    fn move_budget(&self, space: Space, limits: FileLimits) -> u64 {
-        let loan = if self.emptied.is_empty() { u64::from(limits.file_bytes) * 3 / 4 } else { 0 };
-        loan.max(space.spare_bytes / 2)
+    /// Returns the bytes that may be moved now. A disk that is short of space lends most of its
+    /// reserve, once the previous loan has returned.
+    fn move_budget(&self, space: Space, referred: &ReferredFiles) -> u64 {
+        // The history's files are not awaited, because it yields them when the reserve is touched.
+        let mut emptied = self.emptied.iter().flat_map(|emptied| &emptied.files);
+        if space.is_short && emptied.all(|file| referred.contains_key(file)) {
+            return space.free_bytes / 4 * 3;
+        }
+        space.spare_bytes / 2
     }
 
     fn is_census_due(&self, sources: &BTreeSet<u32>, limits: FileLimits, space: Space) -> bool {
@@ -252,12 +271,8 @@ impl Reclaimer {
         self.counted_at.elapsed() >= self.census.pause(sources, limits, space)
     }
 
-    async fn take_census(
-        &mut self,
-        sources: &BTreeSet<u32>,
-        limits: FileLimits,
-    ) -> Result<(), StoreError> {
-        let census = Census::take(&self.store, &self.runtime, sources, limits).await;
+    async fn take_census(&mut self, sources: &BTreeSet<u32>) -> Result<(), StoreError> {
+        let census = Census::take(&self.store, &self.runtime, sources).await;
         self.counted_at = Instant::now();
         let files = self.store.files();
         self.census = census.inspect_err(|_| files.note_write())?;

@@ -27,6 +27,8 @@ const MOVED_FILES: u64 = 4;
 const CENSUS_PAUSE_FACTOR: u32 = 200;
 /// Replaces [`CENSUS_PAUSE_FACTOR`] while space is short, or while one census cannot move all the values that need it.
 const URGENT_PAUSE_FACTOR: u32 = 3;
+/// While space is short, a file is rewritten if that frees one byte in this many.
+const SHORTAGE_COST: u64 = 256;
 
 #[derive(Clone, Copy, Debug)]
 struct FileUsage {
@@ -49,6 +51,8 @@ impl FileUsage {
 pub(super) struct Census {
     /// The files that were sealed when the scan began.
     sealed: BTreeMap<u32, FileUsage>,
+    /// The other files, up to their lengths at that time.
+    unsealed: BTreeMap<u32, FileUsage>,
     /// The live bytes of all files.
     live_bytes: u64,
     /// The bytes of the scanned rows.
@@ -73,7 +77,6 @@ impl Census {
         store: &Arc<ValueStore>,
         runtime: &Runtime,
         sources: &BTreeSet<u32>,
-        limits: FileLimits,
     ) -> Result<Census, StoreError> {
         // The last stubs of a sealed file may still be on their way.
         let is_sealed = store.files().begin_census();
@@ -97,7 +100,10 @@ impl Census {
                 move_values(store, runtime, &stubs.extents, sources, &mut census.damage).await?;
             for (key, extent) in stubs.extents {
                 census.live_bytes += u64::from(extent.length);
-                if !moved.contains(&key) {
+                // A value that was appended during the scan would hide as many bytes of garbage.
+                let length = lengths.get(&extent.file).copied().unwrap_or(0);
+                let is_newer = !is_sealed(extent.file) && extent.end() > length;
+                if !is_newer && !moved.contains(&key) {
                     *live.entry(extent.file).or_default() += u64::from(extent.length);
                 }
             }
@@ -107,12 +113,27 @@ impl Census {
             let usage = FileUsage { bytes, live_bytes: live.get(&file).copied().unwrap_or(0) };
             if is_sealed(file) {
                 census.sealed.insert(file, usage);
-            } else if usage.is_live_at_most(1) && bytes >= u64::from(limits.file_bytes) / 8 {
-                // If writes have stopped, the file would keep its garbage indefinitely.
-                store.files().seal(file);
+            } else {
+                census.unsealed.insert(file, usage);
             }
         }
         Ok(census)
+    }
+
+    /// Chooses the files that must take no more appends, so that their garbage can be freed. If
+    /// writes have stopped, they would keep it indefinitely. Each is returned once.
+    pub(super) fn take_files_to_seal(&mut self, limits: FileLimits, space: Space) -> Vec<u32> {
+        let file_bytes = u64::from(limits.file_bytes);
+        let chosen = self.unsealed.extract_if(.., |_, usage| {
+            (usage.is_live_at_most(1) && usage.bytes >= file_bytes / 8)
+                || (space.is_short && usage.garbage_bytes() > file_bytes / 32)
+        });
+        chosen.map(|(file, _)| file).collect()
+    }
+
+    pub(super) fn files_with_garbage(&self) -> impl Iterator<Item = u32> {
+        let files = self.sealed.iter().chain(&self.unsealed);
+        files.filter(|(_, usage)| usage.garbage_bytes() > 0).map(|(file, _)| *file)
     }
 
     /// Returns the longest pause before the next census, which would move the values of `sources`.
@@ -165,6 +186,7 @@ impl Census {
     /// | up to 1/8 | always |
     /// | up to 1/2 | while the garbage exceeds half of all live bytes, plus two files |
     /// | up to 3/4 | if the garbage exceeds the spare space |
+    /// | up to 255/256 | while space is short |
     pub(super) fn sources(
         &self,
         referred: &ReferredFiles,
@@ -185,12 +207,13 @@ impl Census {
         for (&file, usage) in candidates {
             let is_worthwhile = usage.is_live_at_most(1)
                 || (usage.is_live_at_most(4) && garbage > tolerated)
-                || (usage.is_live_at_most(6) && garbage > space.spare_bytes);
-            if !is_worthwhile
-                || is_full_round(moved_bytes, limits)
-                || moved_bytes + usage.live_bytes > budget
-            {
+                || (usage.is_live_at_most(6) && garbage > space.spare_bytes)
+                || (space.is_short && SHORTAGE_COST * usage.garbage_bytes() >= usage.bytes);
+            if is_full_round(moved_bytes, limits) {
                 break;
+            }
+            if !is_worthwhile || moved_bytes + usage.live_bytes > budget {
+                continue;
             }
             moved_bytes += usage.live_bytes;
             garbage -= usage.garbage_bytes();
@@ -343,11 +366,31 @@ mod tests {
 
     use super::*;
 
+    const AMPLE: Space = Space {
+        spare_bytes: u64::MAX,
+        free_bytes: u64::MAX,
+        is_short: false,
+        history_bytes: u64::MAX,
+        hold_bytes: 0,
+    };
+
+    #[test]
+    fn a_shortage_takes_the_best_files_that_fit_and_none_for_next_to_nothing() {
+        let limits = FileLimits { value_bytes: 1, file_bytes: 1_000 };
+        let short = Space { spare_bytes: 0, is_short: true, ..AMPLE };
+        let usages = [999, 990, 800].map(|live_bytes| FileUsage { bytes: 1_000, live_bytes });
+        let census = Census { sealed: (1..=3).zip(usages).collect(), ..Census::default() };
+        for (budget, expected) in [(799, vec![]), (1_000, vec![3]), (u64::MAX, vec![2, 3])] {
+            let sources = census.sources(&ReferredFiles::new(), limits, budget, short);
+            assert_eq!(Vec::from_iter(sources), expected, "{budget}");
+        }
+    }
+
     #[test]
     fn a_hold_reports_its_garbage_if_that_is_nearer_to_the_limit() {
         // Segment N has written file N, which is all garbage. The history alone may keep 400 bytes of that.
         let limits = FileLimits { value_bytes: 1, file_bytes: 100 };
-        let space = Space { spare_bytes: u64::MAX, history_bytes: 0, hold_bytes: 1_000 };
+        let space = Space { history_bytes: 0, hold_bytes: 1_000, ..AMPLE };
         let segment = |file: u32| (Tag(1), Version(u64::from(file)));
         let file_usage = FileUsage { bytes: 100, live_bytes: 0 };
         let census = Census {
@@ -372,7 +415,7 @@ mod tests {
     #[test]
     fn the_next_census_follows_soon_only_for_a_full_round_of_moves() {
         let limits = FileLimits { value_bytes: 256, file_bytes: 32 << 20 };
-        let space = Space { spare_bytes: u64::MAX, history_bytes: u64::MAX, hold_bytes: 0 };
+        let space = AMPLE;
         for (files, factor) in [(2, CENSUS_PAUSE_FACTOR), (100, URGENT_PAUSE_FACTOR)] {
             let usage = FileUsage { bytes: 32 << 20, live_bytes: 4 << 20 };
             let census = Census {

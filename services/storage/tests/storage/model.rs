@@ -46,7 +46,13 @@ pub(crate) const FILE_LIMITS: FileLimits = FileLimits { value_bytes: 0, file_byt
 /// Puts every large value into the table of values, as format levels 17 to 23 did.
 pub(crate) const NO_FILES: FileLimits = FileLimits { value_bytes: usize::MAX, ..FILE_LIMITS };
 /// Makes the reclaimer move values as readily as it can.
-pub(crate) const NO_SPACE: Space = Space { spare_bytes: 0, history_bytes: u64::MAX, hold_bytes: 0 };
+pub(crate) const NO_SPACE: Space = Space {
+    spare_bytes: 0,
+    free_bytes: u64::MAX,
+    is_short: true,
+    history_bytes: u64::MAX,
+    hold_bytes: 0,
+};
 /// What is kept of what a version replaces, from one to the next: nothing, two keys, everything.
 const ROOMS: [usize; 3] = [0, 2, usize::MAX];
 /// A pull of this many entries stops after the first transaction of a batch.
@@ -522,7 +528,7 @@ async fn check_end(mut replica: Replica, mut truth: Truth) {
     replica.flushed().await;
     while replica.collect(2).await {}
     assert_eq!(garbage::queues(&*replica.store).unwrap(), BTreeMap::new());
-    let ample = Space { spare_bytes: u64::MAX, ..NO_SPACE };
+    let ample = Space { spare_bytes: u64::MAX, is_short: false, ..NO_SPACE };
     for round in 0.. {
         assert!(round < 10, "the reclaimer does not come to rest");
         if replica.reclaim(ample).await.is_finished {

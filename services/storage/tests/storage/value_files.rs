@@ -20,8 +20,13 @@ use crate::truth::TAG;
 
 const FILE_BYTES: u32 = 20_000;
 pub(crate) const LIMITS: FileLimits = FileLimits { value_bytes: 256, file_bytes: FILE_BYTES };
-pub(crate) const AMPLE: Space =
-    Space { spare_bytes: u64::MAX, history_bytes: u64::MAX, hold_bytes: 0 };
+pub(crate) const AMPLE: Space = Space {
+    spare_bytes: u64::MAX,
+    free_bytes: u64::MAX,
+    is_short: false,
+    history_bytes: u64::MAX,
+    hold_bytes: 0,
+};
 
 pub(crate) fn set_sized(key: &str, letter: &str, bytes: usize) -> Vec<Mutation> {
     set(key, &letter.repeat(bytes))
@@ -30,6 +35,19 @@ pub(crate) fn set_sized(key: &str, letter: &str, bytes: usize) -> Vec<Mutation> 
 impl Cluster {
     pub(crate) async fn with_files(history_ms: u64) -> Cluster {
         Cluster::new(history_ms).await.reopen(LIMITS).await
+    }
+
+    /// Fills ten files, of which a tenth each is garbage.
+    async fn with_dense_files() -> Cluster {
+        let mut cluster = Cluster::with_files(0).await;
+        for file in 0..10 {
+            cluster.commit(set_sized(&format!("cold {file}"), "c", 18_000)).await;
+            cluster.commit(set_sized("hot", "h", 2_000)).await;
+        }
+        cluster.commit(set_sized("hot", "h", 1)).await;
+        cluster.reclaim().await;
+        assert!(cluster.file_bytes() > 200_000);
+        cluster
     }
 
     fn file_bytes(&self) -> u64 {
@@ -238,4 +256,18 @@ async fn the_history_finds_a_restored_value_that_is_replaced_within_the_window()
             plan.changes(&*cluster.replica.store, &[KeyRange::user_keys()], stream.version());
         assert_eq!(feed.unwrap().changes[0].previous.as_ref(), Some(&row));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_gets_the_garbage_of_files_that_are_mostly_live() {
+    let mut cluster = Cluster::with_dense_files().await;
+    let before = cluster.file_bytes();
+    let full = Space { spare_bytes: 0, free_bytes: 30_000, is_short: true, ..AMPLE };
+    for _ in 0..30 {
+        cluster.replica.reclaim(full).await;
+        assert!(cluster.file_bytes() < before + full.free_bytes);
+    }
+    assert!(cluster.file_bytes() < 182_000);
+    assert!(cluster.replica.reclaim(full).await.is_finished);
+    assert_eq!(cluster.value("cold 0"), Ok(vec![b'c'; 18_000]));
 }
