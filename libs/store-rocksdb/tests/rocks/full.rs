@@ -46,6 +46,8 @@ async fn child() {
         return;
     };
     let directory = Path::new(&directory);
+    deletes_with_less_space_than_a_write_buffer(&directory.join("small")).await;
+
     let disk = RocksDisk::new(RocksOptions { write_buffer: 1 << 20, ..RocksOptions::default() });
     let ballast = directory.join("ballast");
     std::fs::write(&ballast, vec![0; 4 << 20]).expect("there is space");
@@ -84,6 +86,18 @@ async fn child() {
     drop(store);
     let store = open(&disk, &directory.join("store")).await;
     assert_everything(&*store, written);
+}
+
+async fn deletes_with_less_space_than_a_write_buffer(directory: &Path) {
+    let disk = RocksDisk::default();
+    for _restart in 0..2 {
+        let store = open(&disk, directory).await;
+        put(&*store, "key", "v").await;
+        let mut deletion = Batch::new();
+        deletion.delete("t", "key");
+        store.write(deletion, Durability::Synced).await.expect("a deletion needs little space");
+    }
+    disk.remove(directory).expect("it is removable");
 }
 
 async fn until_accepted(store: &dyn Store, batch: Batch) {
