@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use plinth_store::{StoreError, Table};
-use rocksdb::properties::{BACKGROUND_ERRORS, LIVE_SST_FILES_SIZE};
+use rocksdb::properties::{BACKGROUND_ERRORS, CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use rocksdb::{CStrLike, ColumnFamily, DB, ErrorKind};
 
 use crate::blobs::Blobs;
@@ -27,7 +27,7 @@ pub(crate) struct Engine {
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) tables: Vec<Table>,
     pub(crate) directory: String,
-    /// Bytes that must be free for a write.
+    /// The maximum bytes that must stay free after a write.
     pub(crate) reserve: u64,
     /// Divides the waiting times of background work.
     pub(crate) speed_up: u32,
@@ -83,7 +83,7 @@ impl Engine {
         Some(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    /// Returns the bytes that can be used before writes are refused.
+    /// Returns the bytes that can be used before writes may be refused.
     pub(crate) fn spare_bytes(&self) -> u64 {
         self.free_bytes().unwrap_or(u64::MAX).saturating_sub(self.reserve)
     }
@@ -100,7 +100,16 @@ impl Engine {
     /// Refuses a write that might fill the disk. After a failed write to its write-ahead log, RocksDB accepts no more
     /// until the store is opened again.
     pub(crate) fn check_room(&self, bytes: usize) -> Result<(), StoreError> {
-        if self.free_bytes().is_some_and(|free| free < self.reserve + bytes as u64) {
+        let Some(free) = self.free_bytes() else { return Ok(()) };
+        if free >= self.reserve + bytes as u64 {
+            return Ok(());
+        }
+
+        // Only a write can free the disk, so keep no more than the memtables need to be written out,
+        // twice over. The compactor empties them once the store is quiet.
+        let unflushed = |table: &Table| self.property(table, CUR_SIZE_ALL_MEM_TABLES);
+        let unflushed_bytes: u64 = self.tables.iter().map(unflushed).sum();
+        if free < self.reserve / 32 + 2 * unflushed_bytes + bytes as u64 {
             return Err(StoreError::Full { path: self.directory.clone() });
         }
         Ok(())

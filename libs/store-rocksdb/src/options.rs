@@ -87,7 +87,7 @@ impl Tuning {
         Tuning { memory: Memory::new(options.cache), options }
     }
 
-    /// Bytes that must be free for a write: what RocksDB may be writing out at the time.
+    /// The maximum bytes that must stay free after a write: what RocksDB may be writing out at the time.
     pub(crate) fn reserve(&self) -> u64 {
         2 * self.options.write_buffer as u64
     }
