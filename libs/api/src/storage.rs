@@ -30,6 +30,9 @@ pub use rows::{
     RowChange, RowChanges,
 };
 
+/// `POST /v1/defragmentations`. Release 0.5.0 does not have it.
+pub const DEFRAGMENT: Endpoint<Nothing, Nothing> = Endpoint::post("/v1/defragmentations");
+
 /// A shard group that the storage holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct TagAssignment {

@@ -51,6 +51,7 @@ pub(crate) enum Command {
     EstimateFolders(Box<FolderEstimateRequest>, Reply<RangeUsage>),
     Measure(MeasureRequest, Reply<Measurement>),
     Sweep(SweepRequest, Reply<Nothing>),
+    Defragment(Reply<Nothing>),
     Page(PageRequest, Reply<PackedResponse>),
     History(HistoryRequest, Reply<PackedResponse>),
     Backfill(BackfillStep),
@@ -74,6 +75,7 @@ impl Command {
             Command::Assign(_, reply)
             | Command::AssignChecked(_, _, reply)
             | Command::Keep(_, reply)
+            | Command::Defragment(reply)
             | Command::Sweep(_, reply) => refuse(reply, refusal),
             Command::Read(_, reply) | Command::Past(_, reply) => refuse(reply, refusal),
             Command::Compare(_, reply) => refuse(reply, refusal),

@@ -214,6 +214,7 @@ impl Driver {
             Command::Sweep(request, reply) => {
                 self.reshaper.sweep(shards, statistics, &request, reply)
             }
+            Command::Defragment(reply) => self.file_collector.defragment(reply),
             Command::Page(request, reply) => self.copy_source.serve(shards, request, reply),
             Command::History(request, reply) => serve_history(&self.env, shards, &request, reply),
             Command::Backfill(step) => {

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_service::Exit;
+use plinth_api::Nothing;
+use plinth_service::{Exit, Reply};
 use plinth_store::StoreError;
 use tokio::time::Instant;
 
 use crate::background::InFlight;
 use crate::collector::{CHECK_INTERVAL, DAMAGE_PAUSE, reader_delay};
+use crate::command::respond;
 use crate::env::{Env, disk_failed};
 use crate::reclaimer::{Reclaimer, Round, Space};
 use crate::retention;
@@ -20,7 +22,8 @@ const PAUSE_FACTOR: u32 = 50;
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// The shortest pause while space is short, and commits may be waiting for the next round.
 const SHORTAGE_PAUSE: Duration = Duration::from_millis(250);
-/// The pause while there is garbage but no work. Another program may fill the disk meanwhile.
+/// The pause while there is garbage but no work. Meanwhile, a file may become overdue, or
+/// another program may fill the disk.
 const IDLE_PAUSE: Duration = Duration::from_secs(10);
 /// The time for which replaced values stay readable once the reserve is touched. Only a few files
 /// can then be rewritten before the first must be removed, so this sets the pace of commits.
@@ -38,6 +41,10 @@ pub(crate) struct FileCollector {
     is_short: bool,
     round: InFlight<Box<FinishedRound>>,
     damage: Option<StoreError>,
+    /// The requests to defragment that the next round begins.
+    requested: Vec<Reply<Nothing>>,
+    /// The requests that wait until no file is overdue.
+    defragmenting: Vec<Reply<Nothing>>,
 }
 
 /// A round that has finished.
@@ -54,6 +61,8 @@ impl FileCollector {
             is_short: false,
             round: InFlight::new(),
             damage: None,
+            requested: Vec::new(),
+            defragmenting: Vec::new(),
         }
     }
 
@@ -62,10 +71,19 @@ impl FileCollector {
         self.damage.clone()
     }
 
-    /// Makes a round due if rows have been written since the last census.
+    /// Has every file with garbage rewritten, and responds once only the history keeps any of them.
+    /// The work continues if the caller leaves.
+    pub(crate) fn defragment(&mut self, reply: Reply<Nothing>) {
+        self.requested.push(reply);
+        self.schedule();
+    }
+
+    /// Makes a round due if one is requested, or if rows have been written since the last census.
     pub(crate) fn schedule(&mut self) {
-        let files = self.env.store.files();
-        if self.due.is_none() && self.reclaimer.is_some() && files.written_bytes().is_some() {
+        if self.due.is_some() || self.reclaimer.is_none() {
+            return;
+        }
+        if !self.requested.is_empty() || self.env.store.files().written_bytes().is_some() {
             self.due = Some(Instant::now() + CHECK_INTERVAL);
         }
     }
@@ -81,6 +99,11 @@ impl FileCollector {
         self.due = None;
         self.idle_due = None;
         let Some(mut reclaimer) = self.reclaimer.take() else { return };
+        if !self.requested.is_empty() {
+            reclaimer.defragment();
+            self.defragmenting.append(&mut self.requested);
+        }
+        self.defragmenting.retain(|reply| !reply.is_closed());
 
         // One large transaction can exceed the limit of the history for a while. Without an assignment, no limit is known.
         let spare_bytes = retention::spare_bytes(&self.env);
@@ -121,6 +144,7 @@ impl FileCollector {
                 kept,
                 garbage_bytes,
                 has_garbage,
+                has_overdue_files,
                 damage,
                 search_time,
                 is_finished,
@@ -135,6 +159,12 @@ impl FileCollector {
                 for stream in shards.streams_mut() {
                     let tag = stream.tag();
                     stream.history_mut().expire_early(tag, &expiring, hold);
+                }
+
+                if !has_overdue_files {
+                    for reply in self.defragmenting.drain(..) {
+                        respond(reply, Ok(Nothing {}));
+                    }
                 }
 
                 self.idle_due = has_garbage.then(|| Instant::now() + IDLE_PAUSE);

@@ -34,6 +34,9 @@ use crate::value_files::FileLimits;
 
 /// The files that one write removes. Flushes wait behind it.
 const REMOVED_FILES: usize = 8;
+/// A file is rewritten once it has had garbage for this long, so that deleted secrets leave the
+/// disk. This moves each live value at most once in that time.
+const GARBAGE_LIFETIME: Duration = Duration::from_hours(24);
 
 /// The space that a round may count on.
 #[derive(Clone, Copy, Debug)]
@@ -90,6 +93,8 @@ pub struct Round {
     pub garbage_bytes: u64,
     /// True if any file has garbage, including those that take appends.
     pub has_garbage: bool,
+    /// True while a file is overdue for its rewriting and removal, and no history keeps it.
+    pub has_overdue_files: bool,
     /// A current value that the last census has found missing or corrupt.
     pub damage: Option<StoreError>,
     /// The time that it took to search the history.
@@ -119,6 +124,10 @@ pub struct Reclaimer {
     census: Census,
     counted_at: Instant,
     emptied: Vec<Emptied>,
+    /// For each file with garbage, the time from which it is *overdue*: rewritten at any cost.
+    deadlines: BTreeMap<u32, Instant>,
+    /// True if a census must follow at once, and make all files with garbage overdue.
+    must_defragment: bool,
 }
 
 impl Reclaimer {
@@ -126,7 +135,20 @@ impl Reclaimer {
     #[must_use]
     pub fn new(store: Arc<ValueStore>, runtime: Runtime) -> Reclaimer {
         let census = Census::default();
-        Reclaimer { store, runtime, census, counted_at: Instant::now(), emptied: Vec::new() }
+        Reclaimer {
+            store,
+            runtime,
+            census,
+            counted_at: Instant::now(),
+            emptied: Vec::new(),
+            deadlines: BTreeMap::new(),
+            must_defragment: false,
+        }
+    }
+
+    /// Makes all files overdue in which the next round finds garbage.
+    pub fn defragment(&mut self) {
+        self.must_defragment = true;
     }
 
     /// Returns the emptied files that nothing in memory needs any more. Reads that would need them are refused from now on.
@@ -192,9 +214,15 @@ impl Reclaimer {
         let budget =
             if has_removed && space.is_short { 0 } else { self.move_budget(space, &referred) };
         let sources = self.census.sources(&referred, limits, budget, space);
-        if self.is_census_due(&sources, limits, space) {
+        if self.must_defragment || self.is_census_due(&sources, limits, space) {
             self.take_census(&sources).await?;
         }
+
+        let now = Instant::now();
+        let overdue = self.deadlines.iter().filter(|(_, deadline)| **deadline <= now);
+        let overdue: BTreeSet<u32> = overdue.map(|(file, _)| *file).collect();
+        let has_overdue_files = overdue.iter().any(|file| !referred.contains_key(file));
+        self.census.set_overdue(overdue);
 
         for file in self.census.take_files_to_seal(limits, space) {
             self.store.files().seal(file);
@@ -205,7 +233,8 @@ impl Reclaimer {
             expiring,
             kept,
             garbage_bytes: self.census.garbage_bytes(),
-            has_garbage: self.census.files_with_garbage().next().is_some(),
+            has_garbage: !self.deadlines.is_empty(),
+            has_overdue_files,
             damage: self.census.damage(),
             search_time,
             is_finished: self.emptied.is_empty()
@@ -237,6 +266,7 @@ impl Reclaimer {
 
         // If the store could not unlink a file, the next census finds it again.
         self.census.forget(&files);
+        self.deadlines.retain(|file, _| !files.contains(file));
         for emptied in &mut self.emptied {
             emptied.files.retain(|file| !files.contains(file));
         }
@@ -276,6 +306,15 @@ impl Reclaimer {
         self.counted_at = Instant::now();
         let files = self.store.files();
         self.census = census.inspect_err(|_| files.note_write())?;
+
+        let lifetime = if self.must_defragment { Duration::ZERO } else { GARBAGE_LIFETIME };
+        let latest = self.counted_at + lifetime;
+        let deadline =
+            |file: u32| self.deadlines.get(&file).map_or(latest, |known| latest.min(*known));
+        let deadlines =
+            self.census.files_with_garbage().map(|file| (file, deadline(file))).collect();
+        self.deadlines = deadlines;
+        self.must_defragment = false;
 
         let mut emptied = self.census.files_without_stubs();
         emptied.retain(|file| self.emptied.iter().all(|known| !known.files.contains(file)));

@@ -120,6 +120,9 @@ fn routes() -> Routes<Handle> {
             .fails(&[ErrorCode::NotReady, ErrorCode::WrongShard]);
         /// Deletes the tags that have moved away.
         service: json(SWEEP, sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]);
+        /// Rewrites every value file that has garbage, and responds once all are removed that the
+        /// history does not need. The work continues if the caller leaves.
+        service: json(storage::DEFRAGMENT, defragment).fails(&[ErrorCode::NotReady]);
         /// Stores a configuration on disk. One that is older than the stored one is refused.
         service: json(KEEP, keep).fails(FENCED).fails(STORED);
         /// Applies a change to the stored configuration.
@@ -185,6 +188,10 @@ async fn measure(handle: Handle, request: MeasureRequest) -> Answer<Measurement>
 
 async fn sweep(handle: Handle, request: SweepRequest) -> Answer<Nothing> {
     handle.answer(|reply| Command::Sweep(request, reply)).await
+}
+
+async fn defragment(handle: Handle, _: Nothing) -> Answer<Nothing> {
+    handle.answer(Command::Defragment).await
 }
 
 async fn keep(handle: Handle, request: KeepRequest) -> Answer<Nothing> {

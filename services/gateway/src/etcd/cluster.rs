@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use futures::future::join3;
-use plinth_api::ErrorCode;
+use futures::future::{join_all, join3};
 use plinth_api::coordinator::{MOVE_LEADER, MoveLeader};
+use plinth_api::storage::DEFRAGMENT;
+use plinth_api::{ErrorCode, Nothing};
 use plinth_etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Code, DefragmentRequest,
     DefragmentResponse, Member, MemberListRequest, MemberListResponse, MoveLeaderRequest,
     MoveLeaderResponse, Status, StatusRequest, StatusResponse,
 };
-use plinth_service::Caller;
+use plinth_service::{Caller, Failure};
 use plinth_types::NodeId;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::call::RAFT_TERM;
 use super::call::{Call, Effect};
@@ -26,6 +27,8 @@ use crate::errors::{failed, unfinished_import};
 
 /// The time limit for reading the revision, if that needs a storage. Status must respond while none does.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which Defragment waits if its client has set no deadline.
+const DEFRAGMENT_TIME: Duration = Duration::from_secs(600);
 /// The longest time for which a move of the leadership is attempted.
 const MOVE_TIME: Duration = Duration::from_secs(10);
 /// The time limit of one attempt, which a follower may forward.
@@ -169,12 +172,33 @@ fn bad_transferee(reason: &str) -> Error {
     Status::new(code, format!("{message}: {reason}")).into()
 }
 
-/// Storages free space by themselves. The call succeeds so that scheduled maintenance jobs keep working.
+/// Has every running storage rewrite its value files that have garbage. Shortly before the deadline
+/// the call succeeds anyway, because the storages continue, and `etcdctl` allows only 5 s by default.
 pub(super) async fn defragment(
     call: &Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Error> {
     call.admit(Effect::Read).await?.principal().require_root()?;
+    let storages = call.topology().await?.all_storages();
+    let time = call.timeout().map_or(DEFRAGMENT_TIME, |timeout| timeout / 4 * 3);
+
+    let peers = call.context().peers();
+    let endpoint = DEFRAGMENT;
+    let request = Nothing {};
+    let mut calls = Vec::new();
+    for storage in &storages {
+        // The outer limit comes first, and tells unfinished work from a failure.
+        calls.push(timeout(time, peers.call(storage, &endpoint, &request, None, 2 * time)));
+    }
+    for result in join_all(calls).await {
+        let Ok(Err(error)) = result else { continue };
+
+        // A storage of release 0.5.0 does not know the operation, and is skipped.
+        let failure: Failure = error.into();
+        if failure.0.is_transient() {
+            return Err(failure.into());
+        }
+    }
     Ok(DefragmentResponse { header: call.header(0) })
 }
 

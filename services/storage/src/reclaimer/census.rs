@@ -53,6 +53,8 @@ pub(super) struct Census {
     sealed: BTreeMap<u32, FileUsage>,
     /// The other files, up to their lengths at that time.
     unsealed: BTreeMap<u32, FileUsage>,
+    /// The files that must be rewritten, however little garbage they have.
+    overdue: BTreeSet<u32>,
     /// The live bytes of all files.
     live_bytes: u64,
     /// The bytes of the scanned rows.
@@ -124,11 +126,16 @@ impl Census {
     /// writes have stopped, they would keep it indefinitely. Each is returned once.
     pub(super) fn take_files_to_seal(&mut self, limits: FileLimits, space: Space) -> Vec<u32> {
         let file_bytes = u64::from(limits.file_bytes);
-        let chosen = self.unsealed.extract_if(.., |_, usage| {
-            (usage.is_live_at_most(1) && usage.bytes >= file_bytes / 8)
+        let chosen = self.unsealed.extract_if(.., |file, usage| {
+            self.overdue.contains(file)
+                || (usage.is_live_at_most(1) && usage.bytes >= file_bytes / 8)
                 || (space.is_short && usage.garbage_bytes() > file_bytes / 32)
         });
         chosen.map(|(file, _)| file).collect()
+    }
+
+    pub(super) fn set_overdue(&mut self, files: BTreeSet<u32>) {
+        self.overdue = files;
     }
 
     pub(super) fn files_with_garbage(&self) -> impl Iterator<Item = u32> {
@@ -145,8 +152,11 @@ impl Census {
     ) -> Duration {
         let usages = sources.iter().filter_map(|file| self.sealed.get(file));
         let moved_bytes = usages.map(|usage| usage.live_bytes).sum();
-        let is_urgent =
-            is_full_round(moved_bytes, limits) || space.spare_bytes < self.covered_bytes() / 4;
+        // A damaged value keeps its file overdue until the replica is repaired.
+        let is_overdue = self.damage.is_none() && !self.overdue.is_disjoint(sources);
+        let is_urgent = is_overdue
+            || is_full_round(moved_bytes, limits)
+            || space.spare_bytes < self.covered_bytes() / 4;
         self.scan_time * if is_urgent { URGENT_PAUSE_FACTOR } else { CENSUS_PAUSE_FACTOR }
     }
 
@@ -187,6 +197,7 @@ impl Census {
     /// | up to 1/2 | while the garbage exceeds half of all live bytes, plus two files |
     /// | up to 3/4 | if the garbage exceeds the spare space |
     /// | up to 255/256 | while space is short |
+    /// | any | if it is overdue |
     pub(super) fn sources(
         &self,
         referred: &ReferredFiles,
@@ -205,7 +216,8 @@ impl Census {
         let mut sources = BTreeSet::new();
         let mut moved_bytes = 0;
         for (&file, usage) in candidates {
-            let is_worthwhile = usage.is_live_at_most(1)
+            let is_worthwhile = self.overdue.contains(&file)
+                || usage.is_live_at_most(1)
                 || (usage.is_live_at_most(4) && garbage > tolerated)
                 || (usage.is_live_at_most(6) && garbage > space.spare_bytes)
                 || (space.is_short && SHORTAGE_COST * usage.garbage_bytes() >= usage.bytes);

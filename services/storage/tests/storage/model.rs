@@ -202,7 +202,7 @@ impl Random for Seeded {
 pub(crate) struct Replica {
     pub(crate) disk: SimulatedDisk,
     pub(crate) store: Arc<ValueStore>,
-    reclaimer: Reclaimer,
+    pub(crate) reclaimer: Reclaimer,
     file_limits: FileLimits,
     now_ms: u64,
     /// The end of the last range of history that has expired.

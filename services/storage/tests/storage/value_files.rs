@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use plinth_storage::history::archive::{EarlyExpiry, Retention};
 use plinth_storage::reclaimer::Space;
@@ -270,4 +271,30 @@ async fn a_full_disk_gets_the_garbage_of_files_that_are_mostly_live() {
     assert!(cluster.file_bytes() < 182_000);
     assert!(cluster.replica.reclaim(full).await.is_finished);
     assert_eq!(cluster.value("cold 0"), Ok(vec![b'c'; 18_000]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_garbage_leaves_after_a_day_or_on_request() {
+    for is_requested in [false, true] {
+        let mut cluster = Cluster::with_dense_files().await;
+        // This garbage is in a file that still takes appends.
+        cluster.commit(set_sized("kept", "k", 1_000)).await;
+        cluster.commit(set_sized("secret", "s", 300)).await;
+        cluster.commit(set("secret", "")).await;
+        assert!(!cluster.replica.reclaim(AMPLE).await.has_overdue_files);
+
+        if is_requested {
+            cluster.replica.reclaimer.defragment();
+        } else {
+            tokio::time::advance(Duration::from_hours(24)).await;
+        }
+        for round in 0.. {
+            assert!(round < 10, "files stay overdue");
+            if !cluster.replica.reclaim(AMPLE).await.has_overdue_files {
+                break;
+            }
+        }
+        assert!(cluster.replica.store.rows().data_files().into_keys().all(|file| file > 11));
+        assert_eq!(cluster.value("kept"), Ok(vec![b'k'; 1_000]));
+    }
 }
