@@ -175,6 +175,33 @@ async fn a_damaged_row_can_be_cleared_but_setting_it_stops_its_tag() {
     assert!(!storage.exit.is_finished());
 }
 
+/// Stores the keys `a` to `c`, and damages the row of `b`.
+async fn damaged() -> (SimulatedDisk, Log, Running, Version) {
+    let mutations = [set("a", "1"), set("b", "1"), set("c", "1")].concat();
+    let (disk, log, storage, version) = stored(mutations, Limits::default()).await;
+    assert!(disk.corrupt_row(Path::new("/data/storage-1/store"), records::USER, b"b"));
+    (disk, log, storage, version)
+}
+
+#[tokio::test]
+async fn damage_that_a_read_meets_is_reported_until_a_pass_has_verified_the_rows() {
+    let (_disk, _log, storage, version) = damaged().await;
+    let store = storage.status_when(|_| true).await.store;
+    let poll = ScrubRequest { epoch: Epoch(1), store, pass: None };
+    row(&storage, "a".into(), version).await;
+    assert!(storage.ask(SCRUB, &poll).await.is_ok());
+
+    let read = keys_at(version, [vec!["b".into()]].into_iter());
+    assert!(storage.ask(READ_KEY_ROWS, &read).await.unwrap().reads[0].problem.is_some());
+    for _ in 0..2 {
+        assert_eq!(storage.ask(SCRUB, &poll).await, Err(ErrorCode::Damaged));
+    }
+
+    // The director asks for a scrub only after the comparisons have found nothing.
+    assert!(storage.ask(SCRUB, &ScrubRequest { pass: Some(1), ..poll }).await.is_ok());
+    assert!(storage.ask(SCRUB, &poll).await.is_ok());
+}
+
 #[tokio::test]
 async fn counts_and_key_listings_skip_the_values_that_are_stored_separately() {
     for (limits, expected) in [(inline(), 8..=9), (Limits::default(), 1..=1)] {
