@@ -173,6 +173,8 @@ pub struct ValueStore {
     files: ValueFiles,
     /// The keys whose values are being moved to another file. A write of a key takes it out.
     moving: Mutex<BTreeSet<Bytes>>,
+    /// The last error that a client's read has met, until the replica check has looked for it.
+    failed_read: Mutex<Option<StoreError>>,
 }
 
 impl ValueStore {
@@ -194,6 +196,7 @@ impl ValueStore {
         Ok(ValueStore {
             files: ValueFiles::new(&rows.data_files(), file_limits),
             moving: Mutex::default(),
+            failed_read: Mutex::default(),
             cache: Joiner { rows: Arc::clone(&rows), is_cache: true },
             disk: Joiner { rows, is_cache: false },
             inline_bytes,
@@ -212,6 +215,11 @@ impl ValueStore {
     #[must_use]
     pub fn files(&self) -> &ValueFiles {
         &self.files
+    }
+
+    /// Returns the last error that a client's read has met, which the scrub reports and clears.
+    pub(crate) fn failed_read(&self) -> MutexGuard<'_, Option<StoreError>> {
+        self.failed_read.lock()
     }
 
     /// Returns the writer of the next flush, in which values of more than `inline_bytes` are large.

@@ -167,6 +167,16 @@ impl Refusal {
         }
     }
 
+    /// Returns the store's error if this is due to data that cannot be read.
+    pub(crate) fn damage(&self) -> Option<&StoreError> {
+        match self {
+            Refusal::Store(error @ (StoreError::Corrupt { .. } | StoreError::Io { .. })) => {
+                Some(error)
+            }
+            _ => None,
+        }
+    }
+
     /// The code that says it on the wire.
     #[must_use]
     pub fn code(&self) -> ErrorCode {

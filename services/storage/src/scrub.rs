@@ -3,6 +3,10 @@
 //! Replicas store their history differently, so it cannot be compared. Each storage verifies its own: first the table
 //! `meta`, then the stamps of large values, and then each segment. The director paces the steps. The position stays here,
 //! so a pass continues across recoveries, and begins again after a restart.
+//!
+//! The director also polls for damage that the storage has met by itself. A failed read is only a
+//! suspicion, because the error may pass or the row may be replaced. It is reported until the pass
+//! that it causes has compared the rows, and that pass decides whether the replica is rebuilt.
 
 use std::sync::Arc;
 
@@ -65,7 +69,11 @@ impl Scrubber {
             return refuse(reply, refusal);
         }
         let Some(pass) = request.pass else {
-            return respond(reply, Ok(ScrubProgress { is_done: true }));
+            let failed_read = self.env.store.failed_read().clone();
+            return match failed_read {
+                Some(error) => refuse(reply, error.into()),
+                None => respond(reply, Ok(ScrubProgress { is_done: true })),
+            };
         };
         if self.step.len() > 0 {
             return refuse(reply, Refusal::Starting("the previous step is still reading the disk"));
@@ -73,6 +81,10 @@ impl Scrubber {
 
         let archives = archives(shards);
         let cursor = self.cursor.take().filter(|it| it.pass == pass);
+        if cursor.is_none() {
+            // The pass has compared the rows, and will now read everything else.
+            *self.env.store.failed_read() = None;
+        }
         let mut cursor = cursor.unwrap_or_else(|| Cursor::new(pass, &archives));
         let budget = self.env.limits.scrub_bytes;
         self.step.push(self.env.read_archive(move |store| {

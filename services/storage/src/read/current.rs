@@ -134,6 +134,11 @@ impl Reader {
         }
         env.meters.count_read(result.is_ok());
         let result = result.inspect_err(|it| it.mark_if_inconsistent(env.context.runtime()));
+        if let Some(error) = result.as_ref().err().and_then(Refusal::damage)
+            && !query.bypasses_cache
+        {
+            *env.store.failed_read() = Some(error.clone());
+        }
         respond(read.reply, result.map(|found| Delivery::new(found, env.context.scope())));
     }
 

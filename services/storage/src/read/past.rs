@@ -89,7 +89,11 @@ impl PastReader {
             now => {
                 let result = now.and_then(|_| self.admit(request.version, result?));
                 let runtime = self.env.context.runtime();
-                respond(reply, result.inspect_err(|it| it.mark_if_inconsistent(runtime)));
+                let result = result.inspect_err(|it| it.mark_if_inconsistent(runtime));
+                if let Some(error) = result.as_ref().err().and_then(Refusal::damage) {
+                    *self.env.store.failed_read() = Some(error.clone());
+                }
+                respond(reply, result);
             }
         }
     }
