@@ -203,6 +203,16 @@ async fn damage_that_a_read_meets_is_reported_until_a_pass_has_verified_the_rows
 }
 
 #[tokio::test]
+async fn a_read_that_meets_damage_names_the_key() {
+    let (_disk, _log, storage, version) = damaged().await;
+
+    let read = keys_at(version, [vec!["a".into(), "b".into(), "c".into()]].into_iter());
+    let problem = storage.ask(READ_KEY_ROWS, &read).await.unwrap().reads.remove(0).problem.unwrap();
+    assert_eq!(problem.code, ErrorCode::Damaged);
+    assert!(problem.detail.contains("the key \"b\""), "{problem}");
+}
+
+#[tokio::test]
 async fn counts_and_key_listings_skip_the_values_that_are_stored_separately() {
     for (limits, expected) in [(inline(), 8..=9), (Limits::default(), 1..=1)] {
         let (disk, log, storage, _) = stored(set("a", "small"), limits).await;
