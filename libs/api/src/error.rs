@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use http::StatusCode;
 use plinth_system_config::Unsupported;
-use plinth_types::Epoch;
+use plinth_types::{Epoch, Key};
 use serde::{Deserialize, Serialize};
 
 /// The fact that names the latest epoch, where a request's is over.
 const LATEST_EPOCH: &str = "latest_epoch";
+/// The fact in which a storage names the key that it cannot read, as JSON.
+const DAMAGED_KEY: &str = "damaged_key";
 
 /// Whether the request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -274,6 +276,18 @@ impl Problem {
         self.facts.get(LATEST_EPOCH)?.parse().ok().map(Epoch)
     }
 
+    /// Adds the first key of a read that a storage cannot read from its disk.
+    #[must_use]
+    pub fn with_damaged_key(self, key: &Key) -> Problem {
+        self.with(DAMAGED_KEY, serde_json::json!(key))
+    }
+
+    /// Returns the key that a storage cannot read, if it has named one.
+    #[must_use]
+    pub fn damaged_key(&self) -> Option<Key> {
+        serde_json::from_str(self.facts.get(DAMAGED_KEY)?).ok()
+    }
+
     /// The same where something else is worth trying than after most problems of its code.
     #[must_use]
     pub fn but_retry(mut self, retry: Retry) -> Problem {
@@ -300,6 +314,14 @@ impl std::error::Error for Problem {}
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_problem_carries_any_damaged_key() {
+        for key in [Key::from("a\"b"), Key::from(vec![0xff, 0])] {
+            let problem = Problem::new(ErrorCode::Damaged, "").with_damaged_key(&key);
+            assert_eq!(problem.damaged_key(), Some(key));
+        }
+    }
 
     #[test]
     fn codes_are_unique_and_client_errors_never_claim_an_effect() {

@@ -5,8 +5,10 @@
 //! | [`Reader`] | keys and ranges at a version in the window |
 //! | [`PastReader`] | ranges at older versions, from the archive |
 //! | [`ShardConfigReader`] | the configuration in the system shard, as it is on disk |
+//! | `damage` | the rows of a failed read again, to name the damaged key |
 
 mod current;
+mod damage;
 mod past;
 mod shard_config;
 

@@ -152,6 +152,9 @@ pub enum Refusal {
     /// The disk refuses.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// A key's row or value cannot be read from the disk.
+    #[error("the key {0:?} cannot be read at this storage: {1}")]
+    DamagedKey(Key, StoreError),
     /// The storage is not ready for this request yet.
     #[error("{0}")]
     Starting(&'static str),
@@ -203,6 +206,7 @@ impl Refusal {
             | Refusal::Store(StoreError::NotCached) => ErrorCode::Overloaded,
             Refusal::Store(StoreError::Full { .. }) => ErrorCode::DiskFull,
             Refusal::DamagedConfig(_)
+            | Refusal::DamagedKey(..)
             | Refusal::Store(
                 StoreError::Corrupt { .. } | StoreError::Io { .. } | StoreError::Locked { .. },
             ) => ErrorCode::Damaged,
@@ -226,6 +230,7 @@ impl From<Refusal> for Failure {
         }
         match refusal {
             Refusal::EpochFence(error) => Problem::from(error).into(),
+            Refusal::DamagedKey(key, _) => problem.with_damaged_key(&key).into(),
             Refusal::Discarded(commits) => commits.attach_to(problem).into(),
             Refusal::Over { seen, .. } => problem.with_latest_epoch(seen).into(),
             Refusal::HistoryGone { has_expired: false, .. }

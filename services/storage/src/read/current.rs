@@ -13,6 +13,7 @@ use plinth_store::Table;
 use plinth_types::{Key, Version};
 use tokio::time::Instant;
 
+use super::damage;
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::delivery::Delivery;
@@ -134,10 +135,8 @@ impl Reader {
         }
         env.meters.count_read(result.is_ok());
         let result = result.inspect_err(|it| it.mark_if_inconsistent(env.context.runtime()));
-        if let Some(error) = result.as_ref().err().and_then(Refusal::damage)
-            && !query.bypasses_cache
-        {
-            *env.store.failed_read() = Some(error.clone());
+        if let Some(error) = result.as_ref().err().and_then(Refusal::damage) {
+            return damage::refuse_read(env, shards, read.query, error.clone(), read.reply);
         }
         respond(read.reply, result.map(|found| Delivery::new(found, env.context.scope())));
     }

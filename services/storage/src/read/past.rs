@@ -9,6 +9,7 @@ use plinth_store::data_files::Extent;
 use plinth_store::{Direction, Reader, ScanLimit, Scanned, Store, StoreError, Table};
 use plinth_types::{KeyRange, KeyRow, Version};
 
+use super::damage;
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::counts::Run;
@@ -91,7 +92,13 @@ impl PastReader {
                 let runtime = self.env.context.runtime();
                 let result = result.inspect_err(|it| it.mark_if_inconsistent(runtime));
                 if let Some(error) = result.as_ref().err().and_then(Refusal::damage) {
-                    *self.env.store.failed_read() = Some(error.clone());
+                    return damage::refuse_read(
+                        &self.env,
+                        shards,
+                        request.into(),
+                        error.clone(),
+                        reply,
+                    );
                 }
                 respond(reply, result);
             }

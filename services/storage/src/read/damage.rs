@@ -1,0 +1,95 @@
+//! Refuses a read that has met damage, and names the key.
+//!
+//! The store reads many rows at once, and its errors name only a file. So the rows of the failed
+//! read are read again one by one. Damage to the history, or to a block of a scanned range, has no
+//! key that could be named.
+
+use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeRead};
+use plinth_service::Reply;
+use plinth_store::{Direction, Reader, StoreError, Table};
+use plinth_types::{Key, KeyRange};
+
+use crate::command::refuse;
+use crate::delivery::Delivery;
+use crate::env::Env;
+use crate::page::COUNTED_ROWS;
+use crate::query::Query;
+use crate::refusal::Refusal;
+use crate::row;
+use crate::shards::Shards;
+use crate::tables::{self, SCAN, USER};
+
+/// A search of a range ends after this many bytes, which exceed a response and its read-ahead.
+const SEARCHED_BYTES: usize = 2 * ROW_RESPONSE_BYTES;
+
+/// Records the error for the director's next poll, and responds once the key has been searched for.
+pub(super) fn refuse_read(
+    env: &Env,
+    shards: &Shards,
+    query: Query,
+    error: StoreError,
+    reply: Reply<Delivery>,
+) {
+    // The replica check learns of the damage from the response.
+    if !query.bypasses_cache {
+        *env.store.failed_read() = Some(error.clone());
+    }
+
+    // Clients put the keys of only one shard in a request.
+    let first = query.keys.first().or(query.ranges.first().map(|read| &read.range.from));
+    let Some(stream) = first.and_then(|key| shards.serving(key).ok()) else {
+        return refuse(reply, error.into());
+    };
+    let table = tables::table(stream.tag());
+
+    let search = env.read_archive(move |store| {
+        let found = if reply.is_closed() { None } else { search_query(store, table, &query) };
+        (reply, found)
+    });
+    let task = async move {
+        let (reply, found) = search.await;
+        refuse(reply, found.unwrap_or(Refusal::Store(error)));
+    };
+    drop(env.context.scope().spawn("naming a damaged key", task));
+}
+
+/// Returns the refusal for the first key of a query that cannot be read. Blocks.
+fn search_query(store: &dyn Reader, table: Table, query: &Query) -> Option<Refusal> {
+    for key in &query.keys {
+        if let Err(error) = store.get(table, key.as_bytes()) {
+            return Some(Refusal::DamagedKey(key.clone(), error));
+        }
+    }
+    query.ranges.iter().find_map(|read| search_range(store, table, read))
+}
+
+fn search_range(store: &dyn Reader, table: Table, read: &RangeRead) -> Option<Refusal> {
+    let direction = if read.reverse { Direction::Reverse } else { Direction::Forward };
+    let max_rows = read.limit.min(COUNTED_ROWS) as usize + SCAN;
+    let (mut rows, mut bytes) = (0, 0);
+
+    let mut rest = Some(read.range.clone());
+    while let Some(range) = rest.filter(|range| !range.is_empty()) {
+        let headers = match tables::scan(store, tables::headers_of(table), &range, direction, SCAN)
+        {
+            Ok(headers) => headers,
+            Err(error) => return Some(Refusal::DamagedKey(range.as_single()?.clone(), error)),
+        };
+        for (key, stored) in &headers.rows {
+            if rows >= max_rows || bytes >= SEARCHED_BYTES {
+                return None;
+            }
+            rows += 1;
+            if table == USER && row::is_stub(stored) {
+                bytes += row::value_bytes(stored);
+                let key = Key(key.clone());
+                if let Err(error) = tables::scan(store, USER, &KeyRange::single(&key), direction, 1)
+                {
+                    return Some(Refusal::DamagedKey(key, error));
+                }
+            }
+        }
+        rest = tables::split(&range, &headers, direction).1;
+    }
+    None
+}
