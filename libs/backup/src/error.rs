@@ -76,6 +76,11 @@ impl Error {
         }
     }
 
+    /// Returns true if the cluster has no good copy of some data that was read.
+    pub(crate) fn is_lost_data(&self) -> bool {
+        matches!(self, Error::Cluster(ClientError::Refused(problem)) if problem.code == ErrorCode::Damaged)
+    }
+
     pub(crate) const fn needs_key(&self) -> bool {
         matches!(self, Error::NeedsKey(_))
     }

@@ -147,7 +147,8 @@ async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>, work: Work<J>) -> Option<S
         Err(Error::Superseded) => return None,
         Err(Error::Cluster(error)) if !matches!(error, ClientError::Refused(_)) => return None,
         Err(error) => {
-            let (message, needs_operator) = (error.to_string(), error.needs_operator());
+            let message = error.to_string();
+            let needs_operator = error.needs_operator() || error.is_lost_data();
             Some(JobError { message, needs_operator, unix_ms: env.runtime.unix_ms() })
         }
     };

@@ -176,7 +176,7 @@ impl KeyReader {
         let read = KeyRead { epoch: topology.epoch(), tag, version, newest, keys, value_limit };
         let ask = |storage: Target| self.replicas.batches().get(storage, &read, left.min(PEER));
         let result = self.replicas.race(topology, tag, preference, size, ask).await;
-        recent_attempt(tag, result)
+        recent_attempt(topology, tag, result)
     }
 }
 

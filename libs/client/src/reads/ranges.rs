@@ -15,7 +15,7 @@ use crate::env::Env;
 use crate::error::ClientError;
 use crate::origin::check_origin;
 use crate::reads::options::{RowOptions, RowPage};
-use crate::replicas::{Preference, ReadSize, Replicas, no_storage, recent_attempt};
+use crate::replicas::{Preference, ReadSize, Replicas, damage, no_storage, recent_attempt};
 use crate::topology::Topology;
 use crate::versions::ReadVersions;
 
@@ -209,7 +209,7 @@ impl<'a> RangeView<'a> {
                     let replicas = &reader.replicas;
                     let race =
                         replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask);
-                    recent_attempt(tag, race.await)?
+                    recent_attempt(&topology, tag, race.await)?
                 };
                 match attempt {
                     Attempt::Done(part) => {
@@ -244,6 +244,7 @@ impl<'a> RangeView<'a> {
             Ok(part) => return Ok(Attempt::Done(part)),
             Err(errors) => errors,
         };
+        damage::check(topology, tag, &errors)?;
 
         let (mut refusals, mut failure, mut behind) = (Vec::new(), None, None);
         for error in errors {

@@ -101,6 +101,6 @@ impl SystemRangeReader {
             peers.call(&storage, &READ, request, Some(request.epoch), limit).await
         };
         let race = self.replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
-        recent_attempt(tag, race.await)
+        recent_attempt(topology, tag, race.await)
     }
 }

@@ -78,7 +78,10 @@ impl KeyBatches {
         }
         match timeout_at(until, answered).await {
             // A batch does not wait long for a version. Boxed, so that the common case has a small future.
-            Ok(Ok(Err(error))) if error.code() == Some(ErrorCode::FutureVersion) => {
+            // A batch also shares its errors, and a damaged key may be another reader's.
+            Ok(Ok(Err(error)))
+                if matches!(error.code(), Some(ErrorCode::FutureVersion | ErrorCode::Damaged)) =>
+            {
                 self.get_alone(&storage, read, until).boxed().await
             }
             Ok(Ok(answer)) => answer,

@@ -18,6 +18,7 @@
 //! `outages` answers another question: whether a replica that is down or behind is still worth waiting for. `key_batches` holds
 //! the queue of reads for each storage, and sends those that have collected in one request.
 
+pub(crate) mod damage;
 mod health;
 mod hedging;
 pub(crate) mod key_batches;
@@ -56,6 +57,7 @@ pub(crate) fn no_storage(tag: Tag) -> String {
 
 /// Interprets the result of [`Replicas::race`] for a read of a recent version, which is too old only if every replica says so.
 pub(crate) fn recent_attempt<T>(
+    topology: &Topology,
     tag: Tag,
     result: Result<T, Vec<CallError>>,
 ) -> Result<Attempt<T>, ClientError> {
@@ -63,6 +65,7 @@ pub(crate) fn recent_attempt<T>(
         Ok(response) => Ok(Attempt::Done(response)),
         Err(errors) if errors.is_empty() => Ok(Attempt::Again(no_storage(tag))),
         Err(errors) => {
+            damage::check(topology, tag, &errors)?;
             let other = errors.iter().rfind(|it| it.code() != Some(ErrorCode::TransactionTooOld));
             other.map(|error| Attempt::Again(error.to_string())).ok_or(ClientError::TooOld)
         }

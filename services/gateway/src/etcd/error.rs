@@ -149,6 +149,9 @@ impl From<Failure> for Error {
             ErrorCode::LimitExceeded => Status::REQUEST_TOO_LARGE,
             ErrorCode::DiskFull => Status::NO_SPACE,
             ErrorCode::Overloaded => Status::TOO_MANY_REQUESTS,
+            ErrorCode::Damaged if failure.0.facts.contains_key("key") => {
+                with_detail(Code::DataLoss)
+            }
             ErrorCode::Damaged => Status::CORRUPT,
             ErrorCode::NotImplemented | ErrorCode::MethodNotAllowed => {
                 with_detail(Code::Unimplemented)

@@ -49,14 +49,14 @@ impl Writer<'_> {
     async fn write_snapshot(
         &self,
         mut snapshot: SnapshotState,
-        is_paced: bool,
+        has_older: bool,
         span: &tracing::Span,
     ) -> Result<(), Error> {
         let step = |name| span.in_scope(|| step_span(name, &self.env.gateway));
         let mut run = Run { id: self.env.runtime.random_u64(), pages: 0 };
         while snapshot.next_key != END {
             let started = Instant::now();
-            let page = self.read_page(snapshot.next_key.clone()).await?;
+            let page = self.read_page(snapshot.next_key.clone(), has_older).await?;
             let (next_key, rows) = (page.to.clone(), page.rows.len() as u64);
             let object = Object::Page { snapshot: snapshot.number, run: run.id, number: run.pages };
             // Nobody else has this run's id, so an existing page is from a retry of this request.
@@ -77,7 +77,7 @@ impl Writer<'_> {
                 state.uploaded_bytes += bytes;
             })
             .await;
-            if is_paced && snapshot.next_key != END {
+            if has_older && snapshot.next_key != END {
                 sleep(started.elapsed() * PAUSE_FACTOR).await;
             }
         }
@@ -126,7 +126,7 @@ impl Writer<'_> {
     }
 
     /// Reads the rows from a key on. Each part is read at the latest version, so a snapshot needs no history.
-    async fn read_page(&self, from: Key) -> Result<Page, Error> {
+    async fn read_page(&self, from: Key, has_older: bool) -> Result<Page, Error> {
         let (limits, system) = (self.env.limits, KeyRange::backed_up_system_keys());
         let (mut page, mut bytes) = (Page { to: from.clone(), from, rows: Vec::new() }, 0);
         while page.to != END && bytes < limits.object_bytes {
@@ -145,6 +145,14 @@ impl Writer<'_> {
                 Err(ClientError::TooOld) => continue,
                 Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
                     sleep(POLL).await;
+                    continue;
+                }
+                // Failing would also stop the segments, which keep the older snapshot current.
+                Err(ClientError::Refused(problem))
+                    if problem.code == ErrorCode::Damaged && has_older =>
+                {
+                    tracing::warn!(%problem, "a backup snapshot waits for damaged data");
+                    sleep(WITHIN).await;
                     continue;
                 }
                 result => result?,

@@ -25,9 +25,10 @@ pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
     match problem.code {
         ErrorCode::TransactionEnded
         | ErrorCode::IdempotencyMismatch
-        | ErrorCode::Damaged
         | ErrorCode::Unauthenticated
         | ErrorCode::Forbidden => Failure(problem),
+        // A read that a shard's replicas have refused says nothing about an earlier attempt.
+        ErrorCode::Damaged if !problem.facts.contains_key("shard") => Failure(problem),
         _ => {
             let detail = format!(
                 "the outcome of the commit is not known yet ({}); only a request with the same idempotency key is safe to repeat",
