@@ -12,6 +12,8 @@ use crate::{Endpoint, Nothing};
 
 /// The most rows that one checksum covers.
 pub const CHECKSUM_ROWS: u32 = 16_384;
+/// The most lost keys that a pass names.
+pub const LOST_KEYS: usize = 32;
 
 /// Asks a storage for the checksum of the first rows of a range.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -173,6 +175,9 @@ pub struct CheckPass {
     pub unscrubbed: BTreeSet<StoreId>,
     /// Replicas that failed a comparison, or found damage in their other data.
     pub damaged: Vec<ReplicaDamage>,
+    /// The first keys that no replica can read, at most 32.
+    #[serde(default)]
+    pub lost_keys: Vec<Key>,
     /// Replicas that were down, or too far behind.
     pub skipped: Vec<SkippedReplica>,
 }

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use plinth_api::check::{CheckPass, CheckStatus, STATUS};
+use plinth_api::check::{CheckPass, CheckStatus, LOST_KEYS, STATUS};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -86,12 +86,19 @@ fn report(pass: &CheckPass) -> String {
     let checked = describe_size(pass.checked.keys, pass.checked.bytes);
     let mut lines = vec![format!("checked {checked} in {:.1} s", ms as f64 / 1e3)];
     lines.extend(pass.damaged.iter().map(|damage| format!("damaged: {damage}")));
+    lines.extend(pass.lost_keys.iter().map(|key| format!("no replica can read the key {key:?}")));
+    if pass.lost_keys.len() >= LOST_KEYS {
+        lines.push(format!("only the first {LOST_KEYS} such keys are listed"));
+    }
     lines.extend(
         pass.skipped.iter().map(|one| format!("not compared: {}: {}", one.service, one.reason)),
     );
     let verdict = match (pass.damaged.is_empty(), pass.skipped.is_empty()) {
         (true, true) => "all replicas agree",
         (true, false) => "no damage found, but the check is incomplete",
+        (false, _) if !pass.lost_keys.is_empty() => {
+            "write or delete these keys, or restore them from a backup; then run `plinth check` again"
+        }
         (false, _) => {
             "a damaged replica is rebuilt if its team has a verified copy; follow that with `plinth status`"
         }

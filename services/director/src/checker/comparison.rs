@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plinth_api::check::{CHECKSUM, CHECKSUM_ROWS, CheckPass, ChecksumRequest, ReplicaDamage};
+use plinth_api::check::{
+    CHECKSUM, CHECKSUM_ROWS, CheckPass, ChecksumRequest, LOST_KEYS, ReplicaDamage,
+};
 use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{STATUS, TagStatus};
-use plinth_api::{ErrorCode, Nothing};
+use plinth_api::{CallError, ErrorCode, Nothing};
 use plinth_types::{KeyRange, StoreId, Tag, Version};
 use tokio::time::{Instant, sleep};
 
@@ -56,7 +58,11 @@ impl Comparer {
         let mut backoff = RETRY;
         loop {
             let (responses, work) = self.collect(ctx, tag, team, range).await;
-            let outcome = vote(tag, range, team, &responses);
+            let mut outcome = vote(tag, range, team, &responses);
+            // Each lost key costs a step, and a destroyed file may have millions.
+            if pass.lost_keys.len() >= LOST_KEYS && outcome.lost_key.take().is_some() {
+                outcome.next.clone_from(&range.to);
+            }
             let is_worth_retrying = outcome.skipped.len() == team.len()
                 || outcome.skipped.iter().any(|skipped| !was_skipped(skipped.store));
             if is_worth_retrying && started.elapsed() < PATIENCE {
@@ -130,10 +136,10 @@ async fn checksum(
         Ok(checksum) => return (Response::Checksum(checksum), started.elapsed()),
         Err(error) => error,
     };
-    let response = match error.code() {
-        Some(ErrorCode::Damaged) => {
+    let response = match &error {
+        CallError::Problem(problem) if problem.code == ErrorCode::Damaged => {
             tracing::warn!(service = %peer.service, %error, "a replica cannot read its data");
-            Response::Unreadable
+            Response::Unreadable(problem.damaged_key())
         }
         _ => Response::Unavailable(error.to_string()),
     };

@@ -56,12 +56,13 @@ pub(super) struct ScrubOutcome {
 
 /// Records a chunk of the pass `of`, unless another pass has replaced it meanwhile.
 pub(super) fn record(status: &mut CheckStatus, of: &CheckPass, outcome: ChunkOutcome, now_ms: u64) {
-    let ChunkOutcome { size, next, damaged, skipped } = outcome;
+    let ChunkOutcome { size, next, damaged, lost_key, skipped } = outcome;
     let failed = damaged.iter().map(|it| it.store).chain(skipped.iter().map(|it| it.store));
     let failed: BTreeSet<StoreId> = failed.collect();
     let Some(pass) = record_failures(status, of, &damaged, skipped, now_ms) else { return };
     pass.verified.retain(|store| !failed.contains(store));
     pass.checked += size;
+    pass.lost_keys.extend(lost_key);
 
     if let Some(next) = next {
         pass.position = next;
@@ -230,6 +231,14 @@ mod tests {
         compare(&mut status, true, &["a!a"]);
         suspect(&mut status, &damage(1), 0);
         assert!(status.damaged.len() == 1 && status.damaged[0].is_in_rows());
+    }
+
+    #[test]
+    fn a_pass_names_the_lost_keys() {
+        let mut status = CheckStatus::default();
+        run(&mut status, true, &["111", "222", "zzz"]);
+        let last = status.last.unwrap();
+        assert_eq!((last.lost_keys, last.verified.len()), (vec!["1".into(), "2".into()], 0));
     }
 
     #[test]

@@ -9,7 +9,8 @@ pub(super) type Member = StorageMember<ServiceRef>;
 /// A replica's response to a request for a checksum.
 pub(super) enum Response {
     Checksum(Checksum),
-    Unreadable,
+    /// The replica has damage, and may have named the first key that it cannot read.
+    Unreadable(Option<Key>),
     /// The request failed for a reason that says nothing about the data.
     Unavailable(String),
 }
@@ -21,6 +22,8 @@ pub(super) struct ChunkOutcome {
     /// The start of the next chunk; `None` at the end of the key space.
     pub(super) next: Option<Key>,
     pub(super) damaged: Vec<ReplicaDamage>,
+    /// A key that no member can read.
+    pub(super) lost_key: Option<Key>,
     pub(super) skipped: Vec<SkippedReplica>,
 }
 
@@ -33,19 +36,25 @@ pub(super) fn vote(
 ) -> ChunkOutcome {
     let checksums = responses.iter().filter_map(|response| match response {
         Response::Checksum(checksum) => Some(checksum),
-        Response::Unreadable | Response::Unavailable(_) => None,
+        Response::Unreadable(_) | Response::Unavailable(_) => None,
     });
     let checksums: Vec<&Checksum> = checksums.collect();
     let votes = |checksum: &Checksum| checksums.iter().filter(|other| **other == checksum).count();
     let majority = checksums.iter().copied().find(|checksum| votes(checksum) > team.len() / 2);
-    // Without a majority, advance only as far as every replica has read. Without any checksum there is no known key to
-    // continue from, so the rest of the shard is given up.
+    // Without a majority, advance only as far as every replica has read. Without any checksum, continue
+    // after a lost key, or else give up the rest of the shard.
     let shortest =
         checksums.iter().copied().min_by_key(|checksum| (checksum.next.is_none(), &checksum.next));
     let reference = majority.or(shortest);
+    let lost_key = lost_key(responses).filter(|key| range.contains(key.as_bytes()));
+    let next = match reference {
+        Some(checksum) => checksum.next.clone(),
+        None => lost_key.map(Key::successor),
+    };
     let mut outcome = ChunkOutcome {
         size: reference.map(|checksum| checksum.size).unwrap_or_default(),
-        next: reference.and_then(|checksum| checksum.next.clone()).or_else(|| range.to.clone()),
+        next: next.or_else(|| range.to.clone()),
+        lost_key: lost_key.cloned(),
         ..ChunkOutcome::default()
     };
     for (member, response) in team.iter().zip(responses) {
@@ -55,7 +64,7 @@ pub(super) fn vote(
                 outcome.skipped.push(SkippedReplica { service, store, reason: reason.clone() });
                 continue;
             }
-            Response::Unreadable => DamageKind::Unreadable,
+            Response::Unreadable(_) => DamageKind::Unreadable,
             Response::Checksum(own) if Some(own) == majority || votes(own) == checksums.len() => {
                 continue;
             }
@@ -68,6 +77,14 @@ pub(super) fn vote(
     outcome
 }
 
+/// Returns the key that every member has named as unreadable.
+fn lost_key(responses: &[Response]) -> Option<&Key> {
+    let Some(Response::Unreadable(Some(key))) = responses.first() else { return None };
+    let agrees =
+        |response: &Response| matches!(response, Response::Unreadable(Some(own)) if own == key);
+    responses.iter().all(agrees).then_some(key)
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use plinth_api::check::DamageKind::{Differs, NoMajority, Unreadable};
@@ -77,13 +94,14 @@ pub(super) mod tests {
     use crate::samples::service;
 
     /// One character for each replica: `!` is unreadable, `?` is unavailable, and a letter is a checksum that ends at
-    /// that key, or at the end of the key space for `z`.
+    /// that key, or at the end of the key space for `z`. A digit is a key that cannot be read.
     pub(in crate::checker) fn outcome(replicas: &str) -> ChunkOutcome {
         let member =
             |number| Member { store: StoreId(number), service: service("storage-1@node-1") };
         let team: Vec<Member> = (0..replicas.len() as u128).map(member).collect();
         let responses = replicas.bytes().map(|replica| match replica {
-            b'!' => Response::Unreadable,
+            b'!' => Response::Unreadable(None),
+            b'0'..=b'9' => Response::Unreadable(Some(Key::from(vec![replica]))),
             b'?' => Response::Unavailable("down".to_owned()),
             letter => Response::Checksum(Checksum {
                 crc: letter.into(),
@@ -107,6 +125,15 @@ pub(super) mod tests {
         assert_eq!(damaged("a!"), [(1, Unreadable)]);
         assert_eq!(damaged("ab?"), [(0, NoMajority), (1, NoMajority)]);
         assert_eq!(damaged("aab??"), [(0, NoMajority), (1, NoMajority), (2, NoMajority)]);
+    }
+
+    #[test]
+    fn a_pass_continues_after_a_key_that_no_member_can_read() {
+        let lost = outcome("111");
+        assert_eq!((lost.lost_key, lost.next), (Some("1".into()), Some("1\0".into())));
+        for replicas in ["11a", "11?", "112", "11!"] {
+            assert_eq!(outcome(replicas).lost_key, None, "{replicas}");
+        }
     }
 
     #[test]
