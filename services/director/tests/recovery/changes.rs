@@ -11,7 +11,7 @@ use plinth_api::{CallError, ErrorCode, Target};
 use plinth_system_config::{NodeState, SystemConfig, decode_stored, keys};
 use plinth_types::{ConfigVersion, Epoch, ServiceKind, ServiceRef};
 
-use crate::world::Neighbours;
+use crate::world::{Neighbours, service};
 use crate::{Director, LIMIT, one_epoch};
 
 impl Director {
@@ -160,7 +160,7 @@ async fn failure_23_the_next_director_does_not_write_an_acknowledged_value_back(
     let version = director.until_ready().await.recorded.config.config_version;
     let made = director.change(false, version, &[("failure_timeout_ms", 1_234)]).await.unwrap();
     assert_eq!(made.state, PatchState::Durable);
-    neighbours.kill(&crate::world::service("log-1@node-2"));
+    neighbours.kill(&service("log-1@node-2"));
     assert_eq!(director.exit().await.status, 1);
     for epoch in 3..=4 {
         let director = Director::appointed(&neighbours, &[]).await;
@@ -233,6 +233,32 @@ async fn a_change_that_is_not_proved_ends_the_director_and_its_outcome_is_unknow
     assert_eq!(live.recorded.config.parameters.rejoin_grace_ms, 7);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_that_the_config_team_cannot_store_is_refused_and_the_epoch_continues() {
+    let neighbours = one_epoch().await;
+    let director = Director::appointed(&neighbours, &[]).await;
+    let version = director.until_ready().await.recorded.config.config_version;
+
+    // Two storages of three suffice, even if one of them responds only after a while.
+    neighbours.freeze(&service("storage-1@node-3"));
+    neighbours.world().late.insert("storage-1@node-2 GET /v1/shard_config".to_owned(), 5);
+    let made = director.change(false, version, &[("rejoin_grace_ms", 7)]).await.unwrap();
+    assert_eq!(made.state, PatchState::Durable);
+    let before = neighbours.world().recorded.clone();
+
+    neighbours.freeze(&service("storage-1@node-2"));
+    let asked = [("rejoin_grace_ms", 8)];
+    let refused = director.change(false, made.config_version, &asked).await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::NotReady), "{refused}");
+    let message = refused.to_string();
+    for words in ["storage-1@node-2", "storage-1@node-3", "plinth recover"] {
+        assert!(message.contains(words), "{message}");
+    }
+    assert!(!message.contains("storage-1@node-1"), "{message}");
+    assert_eq!(neighbours.world().recorded, before);
+    assert!(!director.running.is_finished());
+}
+
 /// Another change has won at the coordinators.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_director_whose_change_is_refused_does_not_go_on() {
@@ -250,7 +276,7 @@ async fn a_director_whose_change_is_refused_does_not_go_on() {
 async fn a_recovery_that_waits_hears_of_a_later_epoch() {
     let neighbours = one_epoch().await;
     for n in 1..=3 {
-        neighbours.kill(&crate::world::service(&format!("log-1@node-{n}")));
+        neighbours.kill(&service(&format!("log-1@node-{n}")));
     }
     let director = Director::appointed(&neighbours, &[]).await;
     neighbours.world().shown_epoch = Epoch(9);
