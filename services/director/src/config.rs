@@ -114,5 +114,8 @@ pub(crate) const BUSY_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) const ASSIGN_LIMIT: Duration = Duration::from_secs(5);
 /// How long a storage is asked to wait for the system transaction to be durable before it answers.
 pub(crate) const SHARD_CONFIG_WAIT: Duration = Duration::from_secs(1);
+/// How long a requested change waits for a majority of the config team before it is refused. The refusal must arrive
+/// within the 12 s for which the coordinators wait.
+pub(crate) const CONFIG_TEAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a long poll of the layout waits.
 pub(crate) const LAYOUT_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -20,6 +20,7 @@
 pub(crate) mod events;
 pub(crate) mod mark_ready;
 pub(crate) mod persist;
+mod preflight;
 mod proof;
 pub(crate) mod record;
 pub(crate) mod requests;
@@ -40,6 +41,7 @@ use tracing::Instrument as _;
 
 use self::mark_ready::mark_ready;
 use self::persist::persist;
+use self::preflight::Preflight;
 use self::record::{keep_change, record};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
@@ -52,11 +54,18 @@ const TOLD: usize = 32;
 /// The plan that is in force: it changes with the recorded configuration.
 pub(crate) type CurrentPlan = watch::Sender<Arc<Plan>>;
 
-/// What an epoch tells of itself, again with each change.
+/// The state that an epoch carries from one change to the next. Each change reports its recovery again.
 #[derive(Clone, Debug)]
 pub(crate) struct Account {
     pub(crate) last_recovery: LastRecovery,
     pub(crate) recovery: Recovery,
+    preflight: Preflight,
+}
+
+impl Account {
+    pub(crate) fn new(last_recovery: LastRecovery, recovery: Recovery) -> Account {
+        Account { last_recovery, recovery, preflight: Preflight::default() }
+    }
 }
 
 /// Replaces the configuration on the director's own initiative, in a trace of its own. `what` describes the change.

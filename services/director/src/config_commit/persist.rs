@@ -212,7 +212,12 @@ async fn keep_at_leaver(
     keep(ctx, plan, &peer).await.map_err(words)
 }
 
-fn running(ctx: &EpochContext, store: StoreId, service: &ServiceRef) -> Result<Peer, String> {
+/// Returns the process of a storage, or the reason why it has none.
+pub(super) fn running(
+    ctx: &EpochContext,
+    store: StoreId,
+    service: &ServiceRef,
+) -> Result<Peer, String> {
     match ctx.nodes().find(service, store) {
         WorkerStatus::Up(pid) => Ok(Peer { service: service.clone(), pid: pid.clone() }),
         _ => Err("it is not up".to_owned()),

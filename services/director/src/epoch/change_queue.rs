@@ -6,12 +6,14 @@ use plinth_api::ErrorCode;
 use plinth_api::config_change::ConfigChanged;
 use plinth_service::{ChangeRequest, Failure};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::config::WAITING_CHANGES;
 
 /// A change that somebody waits for.
 pub(crate) struct WaitingChange {
     pub(crate) request: ChangeRequest,
+    pub(crate) queued_at: Instant,
     pub(crate) reply: oneshot::Sender<Result<ConfigChanged, Failure>>,
 }
 
@@ -40,7 +42,8 @@ impl ChangeQueue {
     /// made, so that nobody knows whether it will be.
     pub(crate) async fn make(&self, request: ChangeRequest) -> Result<ConfigChanged, Failure> {
         let (reply, answer) = oneshot::channel();
-        if self.sender.try_send(WaitingChange { request, reply }).is_err() {
+        let waiting = WaitingChange { request, queued_at: Instant::now(), reply };
+        if self.sender.try_send(waiting).is_err() {
             return Err(Failure::new(ErrorCode::Overloaded, "too many changes at once"));
         }
         answer.await.unwrap_or_else(|_| {

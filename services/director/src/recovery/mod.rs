@@ -119,7 +119,7 @@ pub(crate) async fn recover(ctx: &EpochContext) -> Result<Infallible, Fatal> {
     checker::start(ctx, &current);
     historian::start(ctx, &current);
     if let Some(last_recovery) = last_recovery {
-        distributor::start(ctx, &current, Account { last_recovery, recovery });
+        distributor::start(ctx, &current, Account::new(last_recovery, recovery));
     }
 
     // Wait until the storages have caught up or have been replaced. After that, only the end of the epoch remains.
