@@ -257,7 +257,8 @@ impl Observation {
         let health = if self.is_importing() {
             "unavailable"
         } else if self.serves() {
-            if is_degraded || self.has_lost_quorum() { "degraded" } else { "ready" }
+            let lacks_leader = self.has_lost_quorum() || self.is_leaderless;
+            if is_degraded || lacks_leader { "degraded" } else { "ready" }
         } else if self.coordinator.is_none()
             || self.has_lost_quorum()
             || self.is_epoch_ready() && !self.is_restoring
@@ -401,8 +402,7 @@ impl Observation {
         };
         if !census.has_quorum() {
             let Census { coordinators, coordinators_up, .. } = census;
-            let commits =
-                if self.serves() { "the next failure will stop commits" } else { STOPPED };
+            let commits = self.effect_on_commits();
             let effect = format!(
                 "{commits}, because the coordinators have no majority ({coordinators_up} of {coordinators})"
             );
@@ -416,6 +416,11 @@ impl Observation {
             if census.down.is_empty() { FindingKind::ServiceDown } else { FindingKind::NodeDown };
         let effect = self.serves().then(|| self.remaining_safety(census));
         Some(Finding { effect, ..Finding::new(kind, cause).blaming(nodes).action(action) })
+    }
+
+    /// Describes the effect of coordinators that cannot act. An open epoch continues without them.
+    fn effect_on_commits(&self) -> &'static str {
+        if self.serves() { "the next failure will stop commits" } else { STOPPED }
     }
 
     /// Returns the clause that says how to replace one of the nodes that are down.
@@ -469,7 +474,7 @@ impl Observation {
         let leaderless = self.is_leaderless.then_some(leaderless.suggesting_recovery());
         let blockers: Vec<&Blocker> = self.blockers().chain(&leaderless).collect();
         if self.is_leaderless || !self.is_recovery_routine() && !blockers.is_empty() {
-            return Some(stalled_recovery(&blockers));
+            return Some(stalled_recovery(&blockers).effect(self.effect_on_commits()));
         }
 
         let recovering = |cause: String| {
@@ -742,7 +747,6 @@ fn stalled_recovery(blockers: &[&Blocker]) -> Finding {
     let causes: Vec<&str> = blockers.iter().map(|blocker| blocker.description.as_str()).collect();
     Finding::new(FindingKind::RecoveryStalled, causes.join("; "))
         .blaming(blockers.iter().flat_map(|blocker| &blocker.nodes))
-        .effect(STOPPED)
         .action(action)
 }
 

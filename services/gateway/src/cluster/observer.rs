@@ -199,8 +199,8 @@ impl Observer {
         let mut seen = self.ask_control_plane().await;
 
         // An open epoch goes on serving without the coordinators.
-        if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && seen.has_lost_quorum())
-        {
+        let lacks_leader = seen.has_lost_quorum() || seen.is_leaderless;
+        if !seen.is_restoring && (seen.is_epoch_ready() || seen.is_open() && lacks_leader) {
             let fence = self.import_fence();
             let (probe, copies, unfenced) =
                 join3(self.readiness.serves(), self.survey(&seen), fence.lost()).await;

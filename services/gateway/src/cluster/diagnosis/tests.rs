@@ -495,6 +495,18 @@ fn each_situation_is_reported_by_its_root_cause() {
 }
 
 #[test]
+fn an_epoch_that_serves_without_a_leader_is_not_reported_as_stopped() {
+    let mut seen = healthy();
+    lose_leader(&mut seen);
+    (seen.probe, seen.is_outage_long, seen.is_leaderless) = (Some(Ok(())), true, true);
+
+    let status = seen.into_status();
+    assert_eq!(status.health, "degraded");
+    let first = &status.problems[0];
+    assert!(first.contains("confirms a leader; the next failure will stop commits"), "{first}");
+}
+
+#[test]
 fn a_starting_coordinator_does_not_hide_the_epoch() {
     let mut seen = healthy();
     seen.coordinator.as_mut().unwrap().epoch = Epoch::ZERO;
