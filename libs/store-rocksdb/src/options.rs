@@ -135,6 +135,9 @@ impl Tuning {
             "max_bgerror_resume_count=0;",
             // A file's writer waits for its previous `SYNC_BYTES`, so it cannot run ahead of the disk.
             "strict_bytes_per_sync=true;",
+            // Each new write-ahead log would take more than a write buffer of space at once, which
+            // `check_room` does not keep free. On ext4, even a failed attempt keeps what it got.
+            "allow_fallocate=false;",
         ))?;
         options.create_if_missing(true);
         options.create_missing_column_families(true);
