@@ -62,6 +62,8 @@ pub(super) struct Census {
     scan_time: Duration,
     /// The first value that was found missing or corrupt.
     damage: Option<StoreError>,
+    /// True if a value could not be moved, for any reason.
+    has_failed_move: bool,
 }
 
 /// The stubs in one step of the scan.
@@ -98,8 +100,7 @@ impl Census {
             census.damage = census.damage.or(stubs.damage);
             rest = stubs.rest;
 
-            let moved =
-                move_values(store, runtime, &stubs.extents, sources, &mut census.damage).await?;
+            let moved = move_values(store, runtime, &stubs.extents, sources, &mut census).await?;
             for (key, extent) in stubs.extents {
                 census.live_bytes += u64::from(extent.length);
                 // A value that was appended during the scan would hide as many bytes of garbage.
@@ -152,8 +153,9 @@ impl Census {
     ) -> Duration {
         let usages = sources.iter().filter_map(|file| self.sealed.get(file));
         let moved_bytes = usages.map(|usage| usage.live_bytes).sum();
-        // A damaged value keeps its file overdue until the replica is repaired.
-        let is_overdue = self.damage.is_none() && !self.overdue.is_disjoint(sources);
+        // A value that cannot be moved keeps its file overdue, however often it is tried.
+        let is_stuck = self.damage.is_some() || self.has_failed_move;
+        let is_overdue = !is_stuck && !self.overdue.is_disjoint(sources);
         let is_urgent = is_overdue
             || is_full_round(moved_bytes, limits)
             || space.spare_bytes < self.covered_bytes() / 4;
@@ -308,13 +310,13 @@ fn read_stubs(store: &ValueStore, range: &KeyRange) -> Result<Stubs, StoreError>
 }
 
 /// Moves the values that are in the files `sources`, as far as the disk has space. Returns the keys of those that it has moved.
-/// Sets `damage` if one is missing or corrupt.
+/// Notes failures in `census`.
 async fn move_values(
     store: &Arc<ValueStore>,
     runtime: &Runtime,
     extents: &[(Bytes, Extent)],
     sources: &BTreeSet<u32>,
-    damage: &mut Option<StoreError>,
+    census: &mut Census,
 ) -> Result<BTreeSet<Bytes>, StoreError> {
     let mut groups = BTreeMap::<u64, BTreeSet<Bytes>>::new();
     let mut bytes = 0;
@@ -328,14 +330,20 @@ async fn move_values(
         let reader = Arc::clone(store);
         let wanted = keys.clone();
         let read = async {
-            let (rows, found) = runtime.unblock(move || read_values(&reader, wanted)).await;
-            *damage = damage.take().or(found);
+            let (rows, error) = runtime.unblock(move || read_values(&reader, wanted)).await;
+            census.has_failed_move |= error.is_some();
+            let damage = error.filter(|error| matches!(error, StoreError::Corrupt { .. }));
+            census.damage = census.damage.take().or(damage);
             Ok(rows)
         };
-        match store.move_values(keys, read).await {
+        let result = store.move_values(keys, read).await;
+        match result {
             Ok(keys) => moved.extend(keys),
             // The census continues, because it may find empty files, whose removal needs no space.
-            Err(StoreError::Full { .. }) => break,
+            Err(StoreError::Full { .. }) => {
+                census.has_failed_move = true;
+                break;
+            }
             Err(error) => return Err(error),
         }
         runtime.mark("storage.moves_values");
@@ -343,7 +351,8 @@ async fn move_values(
     Ok(moved)
 }
 
-/// Returns the whole rows of the keys whose values are in files, and the first damage. Blocks.
+/// Returns the whole rows of the keys whose values are in files, and the first damage or else
+/// another failure. Blocks.
 fn read_values(store: &ValueStore, keys: BTreeSet<Bytes>) -> (Rows, Option<StoreError>) {
     let mut rows = Rows::new();
     let mut damage = None;
@@ -357,10 +366,10 @@ fn read_values(store: &ValueStore, keys: BTreeSet<Bytes>) -> (Rows, Option<Store
             Err(error) => failure = Some(error),
         }
     }
-    if let Some(error) = failure {
+    if let Some(error) = &failure {
         tracing::warn!(%error, "cannot read a value to move it; its file stays");
     }
-    (rows, damage)
+    (rows, damage.or(failure))
 }
 
 /// Returns a key's whole row, unless a write since the scan has left it without a value in a file. Blocks.
@@ -395,6 +404,22 @@ mod tests {
         for (budget, expected) in [(799, vec![]), (1_000, vec![3]), (u64::MAX, vec![2, 3])] {
             let sources = census.sources(&ReferredFiles::new(), limits, budget, short);
             assert_eq!(Vec::from_iter(sources), expected, "{budget}");
+        }
+    }
+
+    #[test]
+    fn an_overdue_file_is_urgent_until_a_move_fails() {
+        let limits = FileLimits { value_bytes: 1, file_bytes: 1_000 };
+        for (has_failed_move, factor) in [(false, URGENT_PAUSE_FACTOR), (true, CENSUS_PAUSE_FACTOR)]
+        {
+            let census = Census {
+                sealed: [(1, FileUsage { bytes: 1_000, live_bytes: 900 })].into(),
+                overdue: [1].into(),
+                scan_time: Duration::from_secs(5),
+                has_failed_move,
+                ..Census::default()
+            };
+            assert_eq!(census.pause(&census.overdue, limits, AMPLE), census.scan_time * factor);
         }
     }
 
