@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Nothing;
+use plinth_api::common::DiskSpace;
 use plinth_service::{Exit, Reply};
 use plinth_store::StoreError;
 use tokio::time::Instant;
@@ -28,6 +29,15 @@ const IDLE_PAUSE: Duration = Duration::from_secs(10);
 /// The time for which replaced values stay readable once the reserve is touched. Only a few files
 /// can then be rewritten before the first must be removed, so this sets the pace of commits.
 const RESERVE_READER_DELAY: Duration = Duration::from_secs(1);
+/// Bounds the space that moves leave to the other services on a disk.
+const HIGHEST_FLOOR: u64 = 64 << 20;
+
+/// Returns the free bytes above the *floor*, which moves leave to the logs and coordinators. The
+/// floor is low enough for the smallest reserve to lend the space for a whole file.
+fn room(disk: DiskSpace, file_bytes: u32) -> u64 {
+    let floor = (disk.reserve().saturating_sub(file_bytes.into()) / 3).min(HIGHEST_FLOOR);
+    disk.free_bytes.saturating_sub(floor)
+}
 
 pub(crate) struct FileCollector {
     env: Arc<Env>,
@@ -52,7 +62,11 @@ pub(crate) struct FinishedRound(Reclaimer, Result<Round, StoreError>);
 
 impl FileCollector {
     pub(crate) fn new(env: Arc<Env>) -> FileCollector {
-        let reclaimer = Reclaimer::new(Arc::clone(&env.store), env.runtime().clone());
+        let file_bytes = env.store.files().limits().file_bytes;
+        let shared = Arc::clone(&env);
+        let measure = move || shared.disk_space().map_or(u64::MAX, |disk| room(disk, file_bytes));
+        let reclaimer = Reclaimer::new(Arc::clone(&env.store), env.runtime().clone())
+            .with_room(Box::new(measure));
         FileCollector {
             env,
             reclaimer: Some(reclaimer),
@@ -183,5 +197,21 @@ impl FileCollector {
         self.due = pause.map(|pause| Instant::now() + pause);
         self.schedule();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reserve_lends_a_file_to_each_storage_and_keeps_a_floor() {
+        // The sizes of the disk, its free space and the room, in MiB.
+        for (total, free, expected) in
+            [(400, 43, 32), (400, 10, 0), (2_048, 204, 146), (2_048, 57, 0), (100_000, 100, 36)]
+        {
+            let disk = DiskSpace { free_bytes: free << 20, total_bytes: total << 20 };
+            assert_eq!(room(disk, 32 << 20) >> 20, expected, "{free} of {total}");
+        }
     }
 }

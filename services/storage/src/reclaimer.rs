@@ -22,7 +22,7 @@ use plinth_store::{Batch, Durability, StoreError};
 use plinth_types::{Tag, Version};
 use tokio::time::Instant;
 
-use self::census::Census;
+use self::census::{Census, Moves};
 use crate::faults;
 use crate::history::archive::EarlyExpiry;
 use crate::history::{ReferredFiles, referred_files};
@@ -37,6 +37,9 @@ const REMOVED_FILES: usize = 8;
 /// A file is rewritten once it has had garbage for this long, so that deleted secrets leave the
 /// disk. This moves each live value at most once in that time.
 const GARBAGE_LIFETIME: Duration = Duration::from_hours(24);
+
+/// Measures the bytes that moves may take at this moment. Other storages may share the disk.
+pub type Room = Box<dyn Fn() -> u64 + Send + Sync>;
 
 /// The space that a round may count on.
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +124,7 @@ enum Stage {
 pub struct Reclaimer {
     store: Arc<ValueStore>,
     runtime: Runtime,
+    room: Room,
     census: Census,
     counted_at: Instant,
     emptied: Vec<Emptied>,
@@ -138,12 +142,19 @@ impl Reclaimer {
         Reclaimer {
             store,
             runtime,
+            room: Box::new(|| u64::MAX),
             census,
             counted_at: Instant::now(),
             emptied: Vec::new(),
             deadlines: BTreeMap::new(),
             must_defragment: false,
         }
+    }
+
+    /// Keeps all moves within `room`.
+    #[must_use]
+    pub fn with_room(self, room: Room) -> Reclaimer {
+        Reclaimer { room, ..self }
     }
 
     /// Makes all files overdue in which the next round finds garbage.
@@ -215,7 +226,8 @@ impl Reclaimer {
             if has_removed && space.is_short { 0 } else { self.move_budget(space, &referred) };
         let sources = self.census.sources(&referred, limits, budget, space);
         if self.must_defragment || self.is_census_due(&sources, limits, space) {
-            self.take_census(&sources).await?;
+            let turns = self.census.turns(&sources, limits, space);
+            self.take_turns(turns).await?;
         }
 
         let now = Instant::now();
@@ -280,7 +292,7 @@ impl Reclaimer {
         // The history's files are not awaited, because it yields them when the reserve is touched.
         let mut emptied = self.emptied.iter().flat_map(|emptied| &emptied.files);
         if space.is_short && emptied.all(|file| referred.contains_key(file)) {
-            return space.free_bytes / 4 * 3;
+            return (space.free_bytes / 4 * 3).min((self.room)());
         }
         space.spare_bytes / 2
     }
@@ -301,11 +313,29 @@ impl Reclaimer {
         self.counted_at.elapsed() >= self.census.pause(sources, limits, space)
     }
 
-    async fn take_census(&mut self, sources: &BTreeSet<u32>) -> Result<(), StoreError> {
-        let census = Census::take(&self.store, &self.runtime, sources).await;
+    /// Takes a census for each turn, until the room runs out.
+    async fn take_turns(&mut self, turns: Vec<BTreeSet<u32>>) -> Result<(), StoreError> {
+        for (index, sources) in turns.into_iter().enumerate() {
+            let previous = self.take_census(&sources).await?;
+            if index > 0 {
+                self.census.keep_failures_of(&previous);
+            }
+            if self.census.is_out_of_room() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the census that it has replaced.
+    async fn take_census(&mut self, sources: &BTreeSet<u32>) -> Result<Census, StoreError> {
+        let remaining_bytes = self.census.live_bytes_in(sources);
+        let moves = Moves { sources, remaining_bytes, room: &self.room };
+        let census = Census::take(&self.store, &self.runtime, moves).await;
         self.counted_at = Instant::now();
         let files = self.store.files();
-        self.census = census.inspect_err(|_| files.note_write())?;
+        let census = census.inspect_err(|_| files.note_write())?;
+        let previous = std::mem::replace(&mut self.census, census);
 
         let lifetime = if self.must_defragment { Duration::ZERO } else { GARBAGE_LIFETIME };
         let latest = self.counted_at + lifetime;
@@ -322,6 +352,6 @@ impl Reclaimer {
         if !emptied.is_empty() {
             self.emptied.push(Emptied { files: emptied, stage: Stage::Found });
         }
-        Ok(())
+        Ok(previous)
     }
 }

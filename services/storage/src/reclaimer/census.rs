@@ -11,7 +11,7 @@ use plinth_store::{Direction, Reader as _, Rows, ScanLimit, StoreError};
 use plinth_types::{KeyRange, Tag, Version};
 use tokio::time::Instant;
 
-use super::{KeptGarbage, Space};
+use super::{KeptGarbage, Room, Space};
 use crate::history::ReferredFiles;
 use crate::history::archive::EarlyExpiry;
 use crate::large_values::ValueStore;
@@ -62,8 +62,18 @@ pub(super) struct Census {
     scan_time: Duration,
     /// The first value that was found missing or corrupt.
     damage: Option<StoreError>,
-    /// True if a value could not be moved, for any reason.
+    /// True if a value could not be read for its move.
     has_failed_move: bool,
+    /// True if the moves have ended early for lack of space.
+    is_out_of_room: bool,
+}
+
+/// The values that one scan moves.
+pub(super) struct Moves<'a> {
+    pub(super) sources: &'a BTreeSet<u32>,
+    /// At least the live bytes that the sources still have.
+    pub(super) remaining_bytes: u64,
+    pub(super) room: &'a Room,
 }
 
 /// The stubs in one step of the scan.
@@ -76,11 +86,11 @@ struct Stubs {
 }
 
 impl Census {
-    /// Scans the stubs, and moves the values that it finds in the files `sources`.
+    /// Scans the stubs, and moves the values that it finds in the sources of `moves`.
     pub(super) async fn take(
         store: &Arc<ValueStore>,
         runtime: &Runtime,
-        sources: &BTreeSet<u32>,
+        mut moves: Moves<'_>,
     ) -> Result<Census, StoreError> {
         // The last stubs of a sealed file may still be on their way.
         let is_sealed = store.files().begin_census();
@@ -100,7 +110,8 @@ impl Census {
             census.damage = census.damage.or(stubs.damage);
             rest = stubs.rest;
 
-            let moved = move_values(store, runtime, &stubs.extents, sources, &mut census).await?;
+            let moved =
+                move_values(store, runtime, &stubs.extents, &mut moves, &mut census).await?;
             for (key, extent) in stubs.extents {
                 census.live_bytes += u64::from(extent.length);
                 // A value that was appended during the scan would hide as many bytes of garbage.
@@ -151,15 +162,57 @@ impl Census {
         limits: FileLimits,
         space: Space,
     ) -> Duration {
-        let usages = sources.iter().filter_map(|file| self.sealed.get(file));
-        let moved_bytes = usages.map(|usage| usage.live_bytes).sum();
+        let moved_bytes = self.live_bytes_in(sources);
         // A value that cannot be moved keeps its file overdue, however often it is tried.
-        let is_stuck = self.damage.is_some() || self.has_failed_move;
+        let is_stuck = self.damage.is_some() || self.has_failed_move || self.is_out_of_room;
         let is_overdue = !is_stuck && !self.overdue.is_disjoint(sources);
         let is_urgent = is_overdue
             || is_full_round(moved_bytes, limits)
             || space.spare_bytes < self.covered_bytes() / 4;
         self.scan_time * if is_urgent { URGENT_PAUSE_FACTOR } else { CENSUS_PAUSE_FACTOR }
+    }
+
+    /// Divides `sources` into *turns*, which are moved one after the other. There is at least one.
+    ///
+    /// A scan moves values in key order, so none of its sources is empty before it ends. While
+    /// space is short, a turn is therefore one file, or several with one file's worth of values.
+    pub(super) fn turns(
+        &self,
+        sources: &BTreeSet<u32>,
+        limits: FileLimits,
+        space: Space,
+    ) -> Vec<BTreeSet<u32>> {
+        let usages = self.sealed.iter().filter(|(file, _)| sources.contains(file));
+        let mut files: Vec<_> = usages.map(|(file, usage)| (usage.live_bytes, *file)).collect();
+        files.sort_unstable();
+
+        let mut turns = Vec::new();
+        let mut turn = BTreeSet::new();
+        let mut turn_bytes = 0;
+        for (live_bytes, file) in files {
+            turn_bytes += live_bytes;
+            if space.is_short && !turn.is_empty() && turn_bytes > u64::from(limits.file_bytes) {
+                turns.push(std::mem::take(&mut turn));
+                turn_bytes = live_bytes;
+            }
+            turn.insert(file);
+        }
+        turns.push(turn);
+        turns
+    }
+
+    /// Keeps the failures of the previous turn, whose files this census has not read.
+    pub(super) fn keep_failures_of(&mut self, previous: &Census) {
+        self.damage = previous.damage().or(self.damage.take());
+        self.has_failed_move |= previous.has_failed_move;
+    }
+
+    pub(super) fn is_out_of_room(&self) -> bool {
+        self.is_out_of_room
+    }
+
+    pub(super) fn live_bytes_in(&self, files: &BTreeSet<u32>) -> u64 {
+        files.iter().filter_map(|file| self.sealed.get(file)).map(|it| it.live_bytes).sum()
     }
 
     pub(super) fn damage(&self) -> Option<StoreError> {
@@ -309,24 +362,35 @@ fn read_stubs(store: &ValueStore, range: &KeyRange) -> Result<Stubs, StoreError>
     Ok(Stubs { extents, row_bytes, rest, damage })
 }
 
-/// Moves the values that are in the files `sources`, as far as the disk has space. Returns the keys of those that it has moved.
+/// Moves the values that are in the sources, and returns the keys of those that it has moved.
 /// Notes failures in `census`.
+///
+/// It continues only while all remaining values fit. Storages that compete for a disk thus give way
+/// to the one that is nearest to emptying its sources, instead of all stopping halfway.
 async fn move_values(
     store: &Arc<ValueStore>,
     runtime: &Runtime,
     extents: &[(Bytes, Extent)],
-    sources: &BTreeSet<u32>,
+    moves: &mut Moves<'_>,
     census: &mut Census,
 ) -> Result<BTreeSet<Bytes>, StoreError> {
-    let mut groups = BTreeMap::<u64, BTreeSet<Bytes>>::new();
+    let mut groups = BTreeMap::<u64, (BTreeSet<Bytes>, u64)>::new();
     let mut bytes = 0;
-    for (key, extent) in extents.iter().filter(|(_, extent)| sources.contains(&extent.file)) {
-        groups.entry(bytes / MOVE_BYTES).or_default().insert(key.clone());
+    for (key, extent) in extents.iter().filter(|(_, extent)| moves.sources.contains(&extent.file)) {
+        let (keys, group_bytes) = groups.entry(bytes / MOVE_BYTES).or_default();
+        keys.insert(key.clone());
+        *group_bytes += u64::from(extent.length);
         bytes += u64::from(extent.length);
     }
 
     let mut moved = BTreeSet::new();
-    for keys in groups.into_values() {
+    for (keys, group_bytes) in groups.into_values() {
+        if census.is_out_of_room || (moves.room)() < moves.remaining_bytes {
+            census.is_out_of_room = true;
+            break;
+        }
+        moves.remaining_bytes = moves.remaining_bytes.saturating_sub(group_bytes);
+
         let reader = Arc::clone(store);
         let wanted = keys.clone();
         let read = async {
@@ -341,7 +405,7 @@ async fn move_values(
             Ok(keys) => moved.extend(keys),
             // The census continues, because it may find empty files, whose removal needs no space.
             Err(StoreError::Full { .. }) => {
-                census.has_failed_move = true;
+                census.is_out_of_room = true;
                 break;
             }
             Err(error) => return Err(error),
@@ -421,6 +485,21 @@ mod tests {
             };
             assert_eq!(census.pause(&census.overdue, limits, AMPLE), census.scan_time * factor);
         }
+    }
+
+    #[test]
+    fn a_shortage_moves_the_values_of_one_file_at_a_time() {
+        let limits = FileLimits { value_bytes: 1, file_bytes: 1_000 };
+        let short = Space { spare_bytes: 0, is_short: true, ..AMPLE };
+        let usages =
+            [1_100, 100, 800, 300].map(|live_bytes| FileUsage { bytes: 1_200, live_bytes });
+        let census = Census { sealed: (1..=4).zip(usages).collect(), ..Census::default() };
+        let sources = BTreeSet::from([1, 2, 3, 4]);
+
+        let expected = [BTreeSet::from([2, 4]), BTreeSet::from([3]), BTreeSet::from([1])];
+        assert_eq!(census.turns(&sources, limits, short), expected);
+        assert_eq!(census.turns(&sources, limits, AMPLE).len(), 1);
+        assert_eq!(census.turns(&BTreeSet::new(), limits, short), [BTreeSet::new()]);
     }
 
     #[test]

@@ -132,6 +132,17 @@ async fn moves_are_spread_over_rounds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_move_waits_until_all_of_its_values_fit() {
+    let mut storage = Restarted::with_sparse_files(3).await;
+    for (room, expected) in [(5_000, 0), (7_000, 3)] {
+        storage.reclaimer = storage.reclaimer.with_room(Box::new(move || room));
+        storage.round().await.unwrap();
+        let moved = storage.count(|change| matches!(change, FileChange::Append(..)));
+        assert_eq!(moved.iter().sum::<usize>(), expected, "{room}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn removals_are_spread_over_writes() {
     let mut storage = Restarted::with_sparse_files(20).await;
     storage.round().await.unwrap();
