@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 const LATEST_EPOCH: &str = "latest_epoch";
 /// The fact in which a storage names the key that it cannot read, as JSON.
 const DAMAGED_KEY: &str = "damaged_key";
+/// The fact with which a storage confirms that the data of a read is corrupt.
+const CORRUPT: &str = "corrupt";
 
 /// Whether the request took effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -276,10 +278,20 @@ impl Problem {
         self.facts.get(LATEST_EPOCH)?.parse().ok().map(Epoch)
     }
 
-    /// Adds the first key of a read that a storage cannot read from its disk.
+    /// Marks a read's data as corrupt on a storage's disk, and adds the first such key if known.
     #[must_use]
-    pub fn with_damaged_key(self, key: &Key) -> Problem {
-        self.with(DAMAGED_KEY, serde_json::json!(key))
+    pub fn with_corruption(self, key: Option<&Key>) -> Problem {
+        let problem = self.with(CORRUPT, true);
+        match key {
+            Some(key) => problem.with(DAMAGED_KEY, serde_json::json!(key)),
+            None => problem,
+        }
+    }
+
+    /// Returns true if a storage has confirmed corruption. Any other `damaged` read may pass.
+    #[must_use]
+    pub fn is_corruption(&self) -> bool {
+        self.facts.contains_key(CORRUPT)
     }
 
     /// Returns the key that a storage cannot read, if it has named one.
@@ -318,7 +330,7 @@ mod tests {
     #[test]
     fn a_problem_carries_any_damaged_key() {
         for key in [Key::from("a\"b"), Key::from(vec![0xff, 0])] {
-            let problem = Problem::new(ErrorCode::Damaged, "").with_damaged_key(&key);
+            let problem = Problem::new(ErrorCode::Damaged, "").with_corruption(Some(&key));
             assert_eq!(problem.damaged_key(), Some(key));
         }
     }

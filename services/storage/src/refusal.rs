@@ -152,7 +152,10 @@ pub enum Refusal {
     /// The disk refuses.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A key's row or value cannot be read from the disk.
+    /// A second read has confirmed that some rows of a range are corrupt.
+    #[error(transparent)]
+    DamagedRange(StoreError),
+    /// A second read has confirmed that a key's row or value is corrupt.
     #[error("the key {0:?} cannot be read at this storage: {1}")]
     DamagedKey(Key, StoreError),
     /// The storage is not ready for this request yet.
@@ -170,7 +173,7 @@ impl Refusal {
         }
     }
 
-    /// Returns the store's error if this is due to data that cannot be read.
+    /// Returns the store's error if this is due to a failed read of the disk, which may pass.
     pub(crate) fn damage(&self) -> Option<&StoreError> {
         match self {
             Refusal::Store(error @ (StoreError::Corrupt { .. } | StoreError::Io { .. })) => {
@@ -206,6 +209,7 @@ impl Refusal {
             | Refusal::Store(StoreError::NotCached) => ErrorCode::Overloaded,
             Refusal::Store(StoreError::Full { .. }) => ErrorCode::DiskFull,
             Refusal::DamagedConfig(_)
+            | Refusal::DamagedRange(_)
             | Refusal::DamagedKey(..)
             | Refusal::Store(
                 StoreError::Corrupt { .. } | StoreError::Io { .. } | StoreError::Locked { .. },
@@ -230,7 +234,8 @@ impl From<Refusal> for Failure {
         }
         match refusal {
             Refusal::EpochFence(error) => Problem::from(error).into(),
-            Refusal::DamagedKey(key, _) => problem.with_damaged_key(&key).into(),
+            Refusal::DamagedRange(_) => problem.with_corruption(None).into(),
+            Refusal::DamagedKey(key, _) => problem.with_corruption(Some(&key)).into(),
             Refusal::Discarded(commits) => commits.attach_to(problem).into(),
             Refusal::Over { seen, .. } => problem.with_latest_epoch(seen).into(),
             Refusal::HistoryGone { has_expired: false, .. }

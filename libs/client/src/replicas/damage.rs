@@ -2,7 +2,8 @@
 //!
 //! That takes a refusal from every member of the team, since one that is down or slow may have the
 //! data. The members must also name the same key. If one cannot read `a` and another `b`, a list of
-//! both fails at each, but neither key is lost.
+//! both fails at each, but neither key is lost. A refusal counts only if it confirms corruption:
+//! an I/O error has the same code, and so has any failed read of release 0.5.0.
 
 use plinth_api::{CallError, ErrorCode, Problem};
 use plinth_types::Tag;
@@ -26,7 +27,7 @@ fn loss(tag: Tag, members: usize, errors: &[CallError]) -> Option<Problem> {
     let mut keys = Vec::new();
     for error in errors {
         match error {
-            CallError::Problem(problem) if problem.code == ErrorCode::Damaged => {
+            CallError::Problem(problem) if problem.is_corruption() => {
                 keys.push(problem.damaged_key());
             }
             _ => return None,
@@ -61,14 +62,15 @@ mod tests {
     use super::*;
 
     /// One character for each response of a team of three: `?` is a replica that is behind, `!` is
-    /// damage without a key, and a letter is a damaged key.
+    /// corruption without a key, `~` is an unconfirmed error, and a letter is a corrupt key.
     fn verdict(responses: &str) -> Option<Problem> {
         let error = |response: u8| {
             let damaged = Problem::new(ErrorCode::Damaged, "damaged");
             CallError::from(match response {
                 b'?' => Problem::new(ErrorCode::FutureVersion, "behind"),
-                b'!' => damaged,
-                letter => damaged.with_damaged_key(&Key::from(vec![letter])),
+                b'~' => damaged,
+                b'!' => damaged.with_corruption(None),
+                letter => damaged.with_corruption(Some(&Key::from(vec![letter]))),
             })
         };
         loss(Tag(1), 3, &responses.bytes().map(error).collect::<Vec<_>>())
@@ -78,7 +80,7 @@ mod tests {
     fn a_key_is_lost_only_if_every_member_names_it() {
         assert_eq!(verdict("aaa").unwrap().facts["key"], "a");
         assert!(!verdict("!!!").unwrap().facts.contains_key("key"));
-        for responses in ["", "aa", "aa?", "aab", "aa!"] {
+        for responses in ["", "aa", "aa?", "aab", "aa!", "aa~", "!!~", "~~~"] {
             assert_eq!(verdict(responses), None, "{responses}");
         }
     }

@@ -3,6 +3,9 @@
 //! The store reads many rows at once, and its errors name only a file. So the rows of the failed
 //! read are read again one by one. Damage to the history, or to a block of a scanned range, has no
 //! key that could be named.
+//!
+//! Clients give up on data that is marked as corrupt, so both reads must have found corruption. Any
+//! other error, such as too many open files, may pass.
 
 use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeRead};
 use plinth_service::Reply;
@@ -37,7 +40,8 @@ pub(super) fn refuse_read(
 
     // Clients put the keys of only one shard in a request.
     let first = query.keys.first().or(query.ranges.first().map(|read| &read.range.from));
-    let Some(stream) = first.and_then(|key| shards.serving(key).ok()) else {
+    let stream = first.and_then(|key| shards.serving(key).ok());
+    let Some(stream) = stream.filter(|_| matches!(error, StoreError::Corrupt { .. })) else {
         return refuse(reply, error.into());
     };
     let table = tables::table(stream.tag());
@@ -53,11 +57,19 @@ pub(super) fn refuse_read(
     drop(env.context.scope().spawn("naming a damaged key", task));
 }
 
-/// Returns the refusal for the first key of a query that cannot be read. Blocks.
+/// Returns the refusal for an error of the second read, if that confirms corruption.
+fn confirm(key: Option<&Key>, error: StoreError) -> Option<Refusal> {
+    matches!(error, StoreError::Corrupt { .. }).then(|| match key {
+        Some(key) => Refusal::DamagedKey(key.clone(), error),
+        None => Refusal::DamagedRange(error),
+    })
+}
+
+/// Returns the refusal for the first corrupt data of a query. Blocks.
 fn search_query(store: &dyn Reader, table: Table, query: &Query) -> Option<Refusal> {
     for key in &query.keys {
         if let Err(error) = store.get(table, key.as_bytes()) {
-            return Some(Refusal::DamagedKey(key.clone(), error));
+            return confirm(Some(key), error);
         }
     }
     query.ranges.iter().find_map(|read| search_range(store, table, read))
@@ -73,7 +85,7 @@ fn search_range(store: &dyn Reader, table: Table, read: &RangeRead) -> Option<Re
         let headers = match tables::scan(store, tables::headers_of(table), &range, direction, SCAN)
         {
             Ok(headers) => headers,
-            Err(error) => return Some(Refusal::DamagedKey(range.as_single()?.clone(), error)),
+            Err(error) => return confirm(range.as_single(), error),
         };
         for (key, stored) in &headers.rows {
             if rows >= max_rows || bytes >= SEARCHED_BYTES {
@@ -85,11 +97,32 @@ fn search_range(store: &dyn Reader, table: Table, read: &RangeRead) -> Option<Re
                 let key = Key(key.clone());
                 if let Err(error) = tables::scan(store, USER, &KeyRange::single(&key), direction, 1)
                 {
-                    return Some(Refusal::DamagedKey(key, error));
+                    return confirm(Some(&key), error);
                 }
             }
         }
         rest = tables::split(&range, &headers, direction).1;
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_service::Failure;
+
+    use super::*;
+
+    #[test]
+    fn only_confirmed_corruption_is_marked() {
+        let key = Key::from("a");
+        let io = StoreError::Io { path: "file".into(), detail: "too many open files".into() };
+        let corrupt = StoreError::Corrupt { path: "file".into(), detail: "checksum".into() };
+        for key in [Some(&key), None] {
+            assert!(confirm(key, io.clone()).is_none());
+            let Failure(problem) = Failure::from(confirm(key, corrupt.clone()).unwrap());
+            assert!(problem.is_corruption());
+            assert_eq!(problem.damaged_key().as_ref(), key);
+        }
+        assert!(!Failure::from(Refusal::Store(corrupt)).0.is_corruption());
+    }
 }
