@@ -7,7 +7,7 @@
 //! Clients give up on data that is marked as corrupt, so both reads must have found corruption. Any
 //! other error, such as too many open files, may pass.
 
-use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeRead};
+use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeContent, RangeRead};
 use plinth_service::Reply;
 use plinth_store::{Direction, Reader, StoreError, Table};
 use plinth_types::{Key, KeyRange};
@@ -72,10 +72,21 @@ fn search_query(store: &dyn Reader, table: Table, query: &Query) -> Option<Refus
             return confirm(Some(key), error);
         }
     }
-    query.ranges.iter().find_map(|read| search_range(store, table, read))
+    query.ranges.iter().find_map(|read| search_range(store, table, read, query.content))
 }
 
-fn search_range(store: &dyn Reader, table: Table, read: &RangeRead) -> Option<Refusal> {
+/// Returns true if a range read asks for a value of this size. One that asks for no values may be
+/// on behalf of a user who may only write, and must not learn any key's name.
+fn wants_value(content: RangeContent, bytes: usize) -> bool {
+    matches!(content, RangeContent::Rows { value_limit } if bytes <= value_limit as usize)
+}
+
+fn search_range(
+    store: &dyn Reader,
+    table: Table,
+    read: &RangeRead,
+    content: RangeContent,
+) -> Option<Refusal> {
     let direction = if read.reverse { Direction::Reverse } else { Direction::Forward };
     let max_rows = read.limit.min(COUNTED_ROWS) as usize + SCAN;
     let (mut rows, mut bytes) = (0, 0);
@@ -92,7 +103,10 @@ fn search_range(store: &dyn Reader, table: Table, read: &RangeRead) -> Option<Re
                 return None;
             }
             rows += 1;
-            if table == USER && row::is_stub(stored) {
+            if table == USER
+                && row::is_stub(stored)
+                && wants_value(content, row::value_bytes(stored))
+            {
                 bytes += row::value_bytes(stored);
                 let key = Key(key.clone());
                 if let Err(error) = tables::scan(store, USER, &KeyRange::single(&key), direction, 1)
@@ -111,6 +125,15 @@ mod tests {
     use plinth_service::Failure;
 
     use super::*;
+
+    #[test]
+    fn only_values_that_a_read_asks_for_are_searched() {
+        let rows = |value_limit| RangeContent::Rows { value_limit };
+        assert!(wants_value(rows(2_000), 2_000) && wants_value(rows(u32::MAX), 2_000));
+        for content in [RangeContent::Count, rows(0), rows(1_999)] {
+            assert!(!wants_value(content, 2_000), "{content:?}");
+        }
+    }
 
     #[test]
     fn only_confirmed_corruption_is_marked() {
