@@ -14,7 +14,7 @@ use plinth_system_config::Permission;
 use crate::access::Owner;
 use crate::core::engine::Scoped;
 use crate::errors::BodyError;
-use crate::http::request::{IdempotencyKey, ended, outcome_unknown};
+use crate::http::request::{IdempotencyKey, ended, outcome_unknown, spares_other_attempts};
 
 /// Stored in place of a response if an interactive transaction ended without committing.
 const GIVEN_UP: serde_json::Value = serde_json::Value::Null;
@@ -123,7 +123,7 @@ fn replay(
 /// earlier attempt has committed.
 pub(super) fn before_lookup(key: Option<&IdempotencyKey>) -> impl Fn(Failure) -> Failure {
     move |failure| match key {
-        Some(_) if failure.0.retryable => outcome_unknown(failure),
+        Some(_) if spares_other_attempts(&failure.0) => outcome_unknown(failure),
         _ => failure,
     }
 }

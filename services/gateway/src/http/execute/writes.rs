@@ -20,7 +20,9 @@ use crate::core::held_slot::HeldSlot;
 use crate::core::leases::new_lease;
 use crate::core::memory::Reservation;
 use crate::errors::{BodyError, failed};
-use crate::http::request::{IdempotencyKey, Plan, max_range_bytes, outcome_unknown};
+use crate::http::request::{
+    IdempotencyKey, Plan, max_range_bytes, outcome_unknown, spares_other_attempts,
+};
 
 /// Commits a plan that may have reads.
 pub(crate) async fn transact(
@@ -198,9 +200,9 @@ pub(super) async fn check_and_read(
 }
 
 /// Returns true if a failure proves that no attempt with the idempotency key commits. The lookup rules out finished
-/// attempts, but after a retryable failure one that is still in flight may yet commit.
+/// attempts, but one that is still in flight may yet commit, unless it must fail in the same way.
 fn is_settled(is_looked_up: bool, Failure(problem): &Failure) -> bool {
-    is_looked_up && !problem.retryable
+    is_looked_up && !spares_other_attempts(problem)
 }
 
 /// Checks that the caller may read and write every range that a plan does.
@@ -215,6 +217,16 @@ mod tests {
     use plinth_api::ErrorCode;
 
     use super::*;
+
+    #[test]
+    fn a_read_of_damaged_data_leaves_an_earlier_attempt_unknown() {
+        let damaged = || Failure::new(ErrorCode::Damaged, "").with("shard", 1);
+        assert_eq!(explain(damaged(), true, true).0.code, ErrorCode::CommitUnknownResult);
+        assert_eq!(explain(damaged(), false, true).0.code, ErrorCode::Damaged);
+
+        let bad_record = Failure::new(ErrorCode::Damaged, "");
+        assert_eq!(explain(bad_record, true, false).0.code, ErrorCode::Damaged);
+    }
 
     #[test]
     fn only_what_no_other_attempt_can_change_settles_a_name() {

@@ -1,6 +1,6 @@
 //! Errors about the outcome of interactive transactions and of requests with an idempotency key.
 
-use plinth_api::ErrorCode;
+use plinth_api::{ErrorCode, Problem};
 use plinth_service::Failure;
 
 /// The interactive transaction is no longer open.
@@ -19,6 +19,13 @@ pub(crate) fn undecided() -> Failure {
     )
 }
 
+/// Returns true if another attempt at the same request may get past this problem. A read that a
+/// shard's replicas have refused is not retryable, but an attempt in flight may have read the data
+/// before it was damaged.
+pub(crate) fn spares_other_attempts(problem: &Problem) -> bool {
+    problem.retryable || (problem.code == ErrorCode::Damaged && problem.facts.contains_key("shard"))
+}
+
 /// Rewrites the failure of a request with an idempotency key, whose earlier attempt may have committed, so that the
 /// caller does not conclude that nothing happened. Failures that a retry cannot resolve are kept.
 pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
@@ -27,8 +34,7 @@ pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
         | ErrorCode::IdempotencyMismatch
         | ErrorCode::Unauthenticated
         | ErrorCode::Forbidden => Failure(problem),
-        // A read that a shard's replicas have refused says nothing about an earlier attempt.
-        ErrorCode::Damaged if !problem.facts.contains_key("shard") => Failure(problem),
+        ErrorCode::Damaged if !spares_other_attempts(&problem) => Failure(problem),
         _ => {
             let detail = format!(
                 "the outcome of the commit is not known yet ({}); only a request with the same idempotency key is safe to repeat",

@@ -10,7 +10,7 @@ mod precheck;
 mod session;
 
 pub(crate) use condition::{Expected, tag};
-pub(crate) use errors::{ended, outcome_unknown, undecided};
+pub(crate) use errors::{ended, outcome_unknown, spares_other_attempts, undecided};
 pub(crate) use idempotency::{IdempotencyKey, fingerprinted};
 pub(crate) use lease_query::LeaseQuery;
 pub(crate) use listing::{ANSWER_BYTES, Cursor, Listing, MAX_ROWS, max_bytes, range_of};
