@@ -135,8 +135,19 @@ fn finish_if_scrubbed(status: &mut CheckStatus, now_ms: u64) {
     // Damage disappears if its rows are overwritten, but only a pass that compared every replica can show that.
     if pass.skipped.is_empty() {
         status.damaged.clone_from(&pass.damaged);
+    } else {
+        // Damage outside the rows needs no other replica to refute it.
+        status.damaged.retain(|it| it.is_in_rows() || !is_flawless(&pass, it.store));
     }
     status.last = Some(pass);
+}
+
+/// Returns true if a finished pass has compared and scrubbed a replica, and found nothing. Every
+/// verified replica is scrubbed to the end, unless that lists it as damaged or skipped.
+fn is_flawless(pass: &CheckPass, store: StoreId) -> bool {
+    pass.verified.contains(&store)
+        && pass.damaged.iter().all(|it| it.store != store)
+        && pass.skipped.iter().all(|it| it.store != store)
 }
 
 /// Returns true if `known` has damage of the same replica that is at least as serious.
@@ -231,6 +242,31 @@ mod tests {
         compare(&mut status, true, &["a!a"]);
         suspect(&mut status, &damage(1), 0);
         assert!(status.damaged.len() == 1 && status.damaged[0].is_in_rows());
+    }
+
+    #[test]
+    fn a_scrub_clears_a_suspicion_while_another_replica_is_down() {
+        let mut status = CheckStatus::default();
+        (0..4).for_each(|store| suspect(&mut status, &damage(store), 0));
+        compare(&mut status, true, &["zz?"]);
+        scrub(&mut status, &[0], &[1]);
+        assert_eq!(status.damaged.len(), 4);
+
+        // Replica 1 failed its scrub, 2 was skipped, and 3 was not part of the pass.
+        scrub(&mut status, &[], &[]);
+        assert_eq!(status.damaged, [damage(1), damage(2), damage(3)]);
+    }
+
+    #[test]
+    fn a_replica_that_was_skipped_in_its_scrub_stays_suspected() {
+        let mut status = CheckStatus::default();
+        suspect(&mut status, &damage(0), 0);
+        compare(&mut status, true, &["zzz"]);
+        let pass = status.running.clone().unwrap();
+        let ReplicaDamage { service, store, .. } = damage(0);
+        let skipped = vec![SkippedReplica { service, store, reason: "down".to_owned() }];
+        record_scrub(&mut status, &pass, ScrubOutcome { skipped, ..ScrubOutcome::default() }, 0);
+        assert_eq!((status.running, status.damaged), (None, vec![damage(0)]));
     }
 
     #[test]
