@@ -62,8 +62,9 @@ impl MemberRequests {
         request.address = request.address.map(|given| permanent.unwrap_or(given));
 
         let _turn = self.wait_for_turn(&request).await?;
-        let mut may_have_begun = false;
-        let result = self.begin_and_wait(&group, &request, &mut may_have_begun).await;
+        let mut attempts = Attempts::default();
+        let result = self.begin_and_wait(&group, &request, &mut attempts).await;
+        let may_have_begun = attempts.may_have_begun;
         result.map_err(|failure| if may_have_begun { unknown_outcome(failure) } else { failure })
     }
 
@@ -95,13 +96,12 @@ impl MemberRequests {
         }
     }
 
-    /// Begins the change if necessary, and polls until it is complete. Sets `may_have_begun` once a failure no longer
-    /// means that nothing has changed.
+    /// Begins the change if necessary, and polls until it is complete.
     async fn begin_and_wait(
         &self,
         group: &Group,
         request: &OrderMember,
-        may_have_begun: &mut bool,
+        attempts: &mut Attempts,
     ) -> Result<MemberOrdered, Failure> {
         let (began, runtime) = (Instant::now(), self.env.context.runtime());
         let mut has_begun = false;
@@ -135,7 +135,7 @@ impl MemberRequests {
                     return Ok(response(PatchState::Durable, &recorded.config.next_coordinators));
                 }
                 MembersStep::UnderWay => {
-                    (has_begun, *may_have_begun) = (true, true);
+                    (has_begun, attempts.may_have_begun) = (true, true);
                     self.membership.wake();
                     if is_late {
                         return Err(still_in_progress(request));
@@ -149,9 +149,8 @@ impl MemberRequests {
                         return Ok(response(PatchState::DryRun, &after));
                     }
                     if plan::is_config_stored(&state) {
-                        has_begun |= self
-                            .begin(group, (&state, recorded), request, after, may_have_begun)
-                            .await?;
+                        has_begun |=
+                            self.begin(group, (&state, recorded), request, after, attempts).await?;
                     } else if began.elapsed() >= RECOVERY_PATIENCE || has_begun && is_late {
                         return Err(not_ready());
                     }
@@ -164,9 +163,8 @@ impl MemberRequests {
                 MembersStep::TakeBack => {
                     if plan::is_config_stored(&state) {
                         let cancel = cancellation(recorded, request);
-                        let result = was_recorded(self.membership.record(&state, &cancel).await);
-                        *may_have_begun |= result.is_ok();
-                        has_begun |= result?;
+                        let response = self.membership.record(&state, &cancel).await;
+                        has_begun |= attempts.was_recorded(response)?;
                     } else if is_late {
                         return Err(not_ready());
                     }
@@ -174,8 +172,7 @@ impl MemberRequests {
             }
 
             if is_late {
-                let detail = "the change is not complete; repeat the request to continue it";
-                return Err(Failure::new(ErrorCode::DeadlineExceeded, detail));
+                return Err(attempts.failure_at_deadline());
             }
             sleep(MEMBERS_POLL).await;
         }
@@ -200,14 +197,14 @@ impl MemberRequests {
         Ok(newcomer)
     }
 
-    /// Begins a change. Returns true if the director has confirmed it, and sets `may_have_begun` unless it was refused.
+    /// Begins a change. Returns true if the director has confirmed it.
     async fn begin(
         &self,
         group: &Group,
         (state, recorded): (&ClusterState, &Recorded),
         request: &OrderMember,
         mut after: Vec<Coordinator>,
-        may_have_begun: &mut bool,
+        attempts: &mut Attempts,
     ) -> Result<bool, Failure> {
         assert!(
             plan::is_config_stored(state),
@@ -228,9 +225,7 @@ impl MemberRequests {
             }
         }
 
-        let result = self.record_both(state, recorded, request, after).await;
-        *may_have_begun |= result.is_ok();
-        result
+        attempts.was_recorded(self.record_both(state, recorded, request, after).await)
     }
 
     /// Has the director record both the current and the next members.
@@ -240,7 +235,7 @@ impl MemberRequests {
         recorded: &Recorded,
         request: &OrderMember,
         next_coordinators: Vec<Coordinator>,
-    ) -> Result<bool, Failure> {
+    ) -> Result<(), Failure> {
         let what = request.describe();
         let config_version = recorded.config.config_version.next();
         tracing::info!(target: "plinth_audit", %config_version, what, "the coordinators' membership changes");
@@ -251,7 +246,7 @@ impl MemberRequests {
             next_coordinators,
             what,
         };
-        was_recorded(self.membership.record(state, &both).await)
+        self.membership.record(state, &both).await
     }
 
     /// Returns the members that respond from within this group, counting this coordinator.
@@ -354,15 +349,37 @@ fn check_waiting(
     Ok(())
 }
 
-/// Interprets the director's response. Only a refusal is an error. If the director is unreachable, is exiting or has a
-/// newer configuration, the result is false, and the next read of the state shows what happened.
-fn was_recorded(recorded: Result<(), Failure>) -> Result<bool, Failure> {
-    match recorded {
-        Ok(()) => Ok(true),
-        Err(Failure(problem)) => match problem.code {
-            ErrorCode::Unsatisfiable | ErrorCode::InvalidRequest => Err(Failure(problem)),
-            _ => Ok(false),
-        },
+/// What a request's attempts to have its change recorded have shown.
+#[derive(Default)]
+struct Attempts {
+    /// True once a failure no longer means that nothing has changed.
+    may_have_begun: bool,
+    /// The director's last `not_ready`, which may name the storages that block the change.
+    last_refusal: Option<Failure>,
+}
+
+impl Attempts {
+    /// Interprets the director's response. Only a final refusal is an error. If the director is not ready, is
+    /// unreachable or has a newer configuration, the result is false, and the next read of the state shows what happened.
+    fn was_recorded(&mut self, response: Result<(), Failure>) -> Result<bool, Failure> {
+        let Err(failure) = response else {
+            self.may_have_begun = true;
+            return Ok(true);
+        };
+        match failure.0.code {
+            ErrorCode::Unsatisfiable | ErrorCode::InvalidRequest => return Err(failure),
+            ErrorCode::NotReady => self.last_refusal = Some(failure),
+            _ => self.may_have_begun = true,
+        }
+        Ok(false)
+    }
+
+    /// Returns the director's last refusal if nothing may have begun, and a timeout otherwise.
+    fn failure_at_deadline(&mut self) -> Failure {
+        self.last_refusal.take().filter(|_| !self.may_have_begun).unwrap_or_else(|| {
+            let detail = "the change is not complete; repeat the request to continue it";
+            Failure::new(ErrorCode::DeadlineExceeded, detail)
+        })
     }
 }
 
@@ -397,4 +414,28 @@ fn still_in_progress(request: &OrderMember) -> Failure {
 fn not_ready() -> Failure {
     let detail = "no epoch is ready, and a membership change must be stored first; /v1/status shows the cause";
     Failure::new(ErrorCode::NotReady, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Attempts, ErrorCode, Failure};
+
+    #[test]
+    fn the_deadline_returns_the_last_refusal_unless_the_change_may_have_begun() {
+        let failure_after = |responses: [(ErrorCode, &str); 2]| {
+            let mut attempts = Attempts::default();
+            for (code, detail) in responses {
+                let result = attempts.was_recorded(Err(Failure::new(code, detail)));
+                assert!(matches!(result, Ok(false)));
+            }
+            attempts.failure_at_deadline().0
+        };
+        let refusal = (ErrorCode::NotReady, "storage-1@node-2: it does not respond");
+
+        let problem = failure_after([(ErrorCode::NotReady, "no epoch is ready"), refusal]);
+        assert_eq!((problem.code, problem.detail.as_str()), refusal);
+
+        let problem = failure_after([(ErrorCode::CommitUnknownResult, "it is exiting"), refusal]);
+        assert_eq!(problem.code, ErrorCode::DeadlineExceeded);
+    }
 }
