@@ -7,6 +7,9 @@
 //! majority, as does the replacement that would follow. The way out is to end the epoch. The coordinators then record
 //! changes themselves, and offer a manual recovery.
 //!
+//! The check must not block a change that could succeed or help. A full disk therefore passes: commits have stopped
+//! anyway, and the change may be what frees the space. So does a slow disk, if the operator allows for one.
+//!
 //! No invariant depends on this check. A storage that fails just after it still ends the epoch.
 
 use std::collections::BTreeMap;
@@ -14,10 +17,11 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{self, SHARD_CONFIG, ShardConfigQuery};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::Failure;
-use plinth_system_config::StorageMember;
+use plinth_system_config::{Parameters, StorageMember};
 use plinth_types::{ServiceRef, Tag};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -28,11 +32,31 @@ use crate::epoch::fatal::RedactedError;
 
 type Member = StorageMember<ServiceRef>;
 
+/// What a member must do within [`CONFIG_TEAM_TIMEOUT`], from the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Requirement {
+    /// Report its status.
+    Respond,
+    /// Also serve this epoch, and finish its write in flight.
+    Flush,
+}
+
+impl Requirement {
+    /// Returns the requirement for a change of the parameters from `current` to `next`. A raised timeout allows for
+    /// flushes that take longer than this check can wait.
+    pub(super) fn for_change(current: &Parameters, next: &Parameters) -> Requirement {
+        let timeout_ms = current.system_transaction_timeout_ms;
+        let allows_slow_disks = timeout_ms > Parameters::default().system_transaction_timeout_ms
+            || next.system_transaction_timeout_ms > timeout_ms;
+        if allows_slow_disks { Requirement::Respond } else { Requirement::Flush }
+    }
+}
+
 /// The check, with the memory of its last failure.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Preflight {
-    /// The time and the message of the last refusal.
-    last_refusal: Option<(Instant, String)>,
+    /// The time, the unmet requirement and the message of the last refusal.
+    last_refusal: Option<(Instant, Requirement, String)>,
 }
 
 impl Preflight {
@@ -44,25 +68,27 @@ impl Preflight {
         &mut self,
         ctx: &EpochContext,
         team: &[Member],
+        requirement: Requirement,
         queued_at: Instant,
     ) -> Result<(), Failure> {
         // The changes that queued behind a refused one share its result. If each waited in turn, their callers would time
         // out, and callers that retry would keep the distributor from its rounds.
-        if let Some((refused_at, detail)) = &self.last_refusal
+        if let Some((refused_at, unmet, detail)) = &self.last_refusal
             && queued_at < *refused_at
+            && requirement >= *unmet
         {
             return Err(Failure::new(ErrorCode::NotReady, detail.clone()));
         }
 
-        let Err(obstacles) = await_majority(ctx, team).await else { return Ok(()) };
+        let Err(obstacles) = await_majority(ctx, team, requirement).await else { return Ok(()) };
         let obstacles: Vec<String> =
             obstacles.iter().map(|(service, reason)| format!("{service}: {reason}")).collect();
         let detail = format!(
-            "the change was not made, because no majority of the config team can store it ({}); start or repair these storages; if they are lost for good, end the epoch with `POST /v1/recoveries`, then run `plinth recover`",
+            "the change was not made, because no majority of the config team can store it ({}); start or repair these storages, or raise `system_transaction_timeout_ms` if their disks are only slow; if they are lost for good, end the epoch with `POST /v1/recoveries`, then run `plinth recover`",
             obstacles.join("; ")
         );
         tracing::warn!(detail, "a change of the configuration is refused");
-        self.last_refusal = Some((Instant::now(), detail.clone()));
+        self.last_refusal = Some((Instant::now(), requirement, detail.clone()));
         Err(Failure::new(ErrorCode::NotReady, detail))
     }
 }
@@ -71,11 +97,12 @@ impl Preflight {
 async fn await_majority(
     ctx: &EpochContext,
     team: &[Member],
+    requirement: Requirement,
 ) -> Result<(), BTreeMap<ServiceRef, String>> {
     let deadline = Instant::now() + CONFIG_TEAM_TIMEOUT;
     let ask = |member: Member, pause: Duration| async move {
         sleep(pause).await;
-        let result = probe(ctx, &member).await;
+        let result = probe(ctx, &member, requirement).await;
         (member, result)
     };
     let mut asking = FuturesUnordered::new();
@@ -105,7 +132,11 @@ async fn await_majority(
 }
 
 /// Returns the reason why a member could not store a change now, as the error.
-async fn probe(ctx: &EpochContext, member: &Member) -> Result<(), String> {
+async fn probe(
+    ctx: &EpochContext,
+    member: &Member,
+    requirement: Requirement,
+) -> Result<(), String> {
     let peer = running(ctx, member.store, &member.service)?;
 
     // The caller's deadline ends a call to a storage that hangs.
@@ -115,20 +146,38 @@ async fn probe(ctx: &EpochContext, member: &Member) -> Result<(), String> {
     if status.store != member.store || status.lacks.contains(&Tag::SYSTEM) {
         return Err("it has lost its copy".to_owned());
     }
+
+    // The remaining checks depend on writes, which a full disk holds up too.
+    if status.is_full || requirement == Requirement::Respond {
+        return Ok(());
+    }
     if status.epoch != ctx.epoch {
         return Err(format!("it has not joined epoch {}", ctx.epoch));
-    }
-    if status.is_full {
-        return Err("its disk is full".to_owned());
     }
 
     // A storage whose disk hangs still reports its status, but this query waits for the write in flight. Damaged rows are
     // no obstacle, because the storage reports them only until its next flush.
     let query = ShardConfigQuery { version: None, wait_ms: 0 };
-    match ctx.call(&peer, SHARD_CONFIG, &query, limit).await {
-        Err(error) if error.code() != Some(ErrorCode::Damaged) => {
+    let result = tokio::select! {
+        biased;
+        result = ctx.call(&peer, SHARD_CONFIG, &query, limit) => result,
+        () = until_full(ctx, &peer) => return Ok(()),
+    };
+    match result {
+        Err(error) if !matches!(error.code(), Some(ErrorCode::Damaged | ErrorCode::DiskFull)) => {
             Err(RedactedError(&error).to_string())
         }
         Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Waits until a storage reports a full disk. The write in flight may be the one that finds it full, and then never ends.
+async fn until_full(ctx: &EpochContext, peer: &Peer) {
+    loop {
+        sleep(RETRY).await;
+        let status = ctx.call(peer, storage::STATUS, &Nothing {}, CONFIG_TEAM_TIMEOUT).await;
+        if status.is_ok_and(|status| status.is_full) {
+            return;
+        }
     }
 }

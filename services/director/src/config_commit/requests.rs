@@ -14,6 +14,7 @@ use plinth_api::config::PatchState;
 use plinth_api::config_change::ConfigChange;
 use plinth_system_config::backup::BackupChange;
 
+use crate::config_commit::preflight::Requirement;
 use crate::config_commit::{Account, CurrentPlan, commit_traced, tenancy};
 use crate::epoch::change_queue::WaitingChange;
 use crate::epoch::context::EpochContext;
@@ -46,7 +47,10 @@ pub(crate) async fn carry_out(
         ConfigChange::Backup(ChangeBackup { change: BackupChange::Demote { .. } })
     );
     let team = plan.layout().config_team();
-    if !is_demotion && let Err(failure) = account.preflight.check(ctx, team, queued_at).await {
+    let requirement = Requirement::for_change(plan.parameters(), &next.config.parameters);
+    if !is_demotion
+        && let Err(failure) = account.preflight.check(ctx, team, requirement, queued_at).await
+    {
         let _ = reply.send(Err(failure));
         return Ok(());
     }

@@ -259,6 +259,29 @@ async fn a_change_that_the_config_team_cannot_store_is_refused_and_the_epoch_con
     assert!(!director.running.is_finished());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disks_refuse_no_change_nor_do_slow_ones_with_a_raised_timeout() {
+    let neighbours = one_epoch().await;
+    let director = Director::appointed(&neighbours, &[]).await;
+    let mut version = director.until_ready().await.recorded.config.config_version;
+
+    for (are_full, change) in [
+        // Full disks pass, with a timeout that is not raised.
+        (true, ("system_transaction_timeout_ms", 5_000)),
+        // Slow disks pass if the change raises the timeout, even to less than the default.
+        (false, ("system_transaction_timeout_ms", 6_000)),
+        (false, ("system_transaction_timeout_ms", 60_000)),
+        // They also pass while it is above the default.
+        (false, ("rejoin_grace_ms", 7)),
+    ] {
+        neighbours.world().storages_are_full = are_full;
+        neighbours.world().flushes_wait_at = Some(version);
+        let made = director.change(false, version, &[change]).await.unwrap();
+        assert_eq!(made.state, PatchState::Durable, "{change:?}");
+        version = made.config_version;
+    }
+}
+
 /// Another change has won at the coordinators.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_director_whose_change_is_refused_does_not_go_on() {

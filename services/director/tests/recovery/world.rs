@@ -24,8 +24,8 @@ use plinth_api::log::Generation;
 use plinth_api::{ErrorCode, Problem, Target};
 use plinth_system_config::{Coordinator, FORMAT_LEVEL, Recorded};
 use plinth_types::{
-    ClusterId, Epoch, Incarnation, Key, Pid, ServiceKind, ServiceName, ServiceRef, StoreId, Tag,
-    Value, Version,
+    ClusterId, ConfigVersion, Epoch, Incarnation, Key, Pid, ServiceKind, ServiceName, ServiceRef,
+    StoreId, Tag, Value, Version,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -86,6 +86,10 @@ pub(crate) struct World {
     pub(crate) late: BTreeMap<String, usize>,
     /// The request, named as in the journal, that freezes its receiver.
     pub(crate) freezing: Option<String>,
+    /// Whether the storages report full disks.
+    pub(crate) storages_are_full: bool,
+    /// The storages finish no write while this configuration is the recorded one.
+    pub(crate) flushes_wait_at: Option<ConfigVersion>,
     /// What the storages return instead of what was committed.
     pub(crate) forget_commits: bool,
     system: BTreeMap<Key, Value>,

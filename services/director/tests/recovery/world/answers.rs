@@ -223,9 +223,12 @@ impl World {
     fn storage(&mut self, who: &ServiceRef, method: &Method, path: &str, body: &[u8]) -> Answer {
         let store = self.found.get(who).copied().unwrap_or_else(|| self.store(who));
         let epoch = self.epochs[who];
+        let recorded = self.recorded.as_ref().map(|it| it.config.config_version);
+        let is_writing = recorded.is_some() && recorded == self.flushes_wait_at;
         match (method.as_str(), path) {
             ("PUT", "/v1/assignment") => self.take_up(who, read::<storage::Assignment>(body).epoch),
             ("PUT", "/v1/system_config") => nothing(),
+            ("GET", "/v1/shard_config") if is_writing => problem(ErrorCode::FutureVersion, path),
             ("GET", "/v1/shard_config") => {
                 let range = keys::shards();
                 let shards = self.system.iter().filter(|(key, _)| range.contains(key.as_bytes()));
@@ -262,7 +265,7 @@ impl World {
                     lacks: BTreeSet::new(),
                     config_version: Some(plinth_types::ConfigVersion(u64::MAX)),
                     released: BTreeSet::new(),
-                    is_full: false,
+                    is_full: self.storages_are_full,
                     format_level: None,
                     epoch_start: None,
                     held_version: None,
