@@ -130,11 +130,11 @@ impl TableParser {
 
     fn check_header(self, line: &[u8]) -> Result<TableParser, String> {
         // The rows below `key, value` probably have such spaces too, which values would keep.
-        let mut later_cells = line.split(|byte| *byte == self.delimiter).skip(1);
-        if later_cells.any(|cell| cell.trim_ascii_end().starts_with(b" ")) {
+        let spaced = [[self.delimiter, b' '], [b' ', self.delimiter]];
+        if line.trim_ascii_end().array_windows().any(|pair| spaced.contains(pair)) {
             let delimiter = char::from(self.delimiter);
             return Err(format!(
-                "the header has a space after {delimiter:?}; remove such spaces from every line, \
+                "the header has a space beside {delimiter:?}; remove such spaces from every line, \
                  or they would become part of the keys and values"
             ));
         }
@@ -177,8 +177,10 @@ impl TableParser {
     }
 
     fn repeats_header(&self, row: &[Vec<u8>]) -> bool {
-        row.len() == self.header.len()
-            && row.iter().zip(&self.header).all(|(cell, name)| column_name(cell) == *name)
+        // A second file may have its columns in another order.
+        let is_name = |cell: &Vec<u8>| self.header.contains(&column_name(cell));
+        let has = |name: &str| row.iter().any(|cell| column_name(cell) == name);
+        row.iter().all(is_name) && has("key") && has("value")
     }
 
     fn read_row(

@@ -243,6 +243,8 @@ fn a_bad_record_has_its_line_and_reading_continues() {
         (csv(b"a"), "no value"),
         (csv(b"Key,Value,TTL,base64"), "repeats the header"),
         (b"key,value\nkey,value\nz,".to_vec(), "repeats the header"),
+        (b"key,value\nvalue,key\nz,".to_vec(), "repeats the header"),
+        (csv(b"key,value"), "repeats the header"),
         (csv(b"\xef\xbb\xbfa,b"), "byte-order mark"),
         (csv(b"\x1a"), "Ctrl-Z"),
         ([b"\xef\xbb\xbf".to_vec(), csv(b"a,gr\xfcn")].concat(), "not UTF-8"),
@@ -284,8 +286,9 @@ fn a_form_that_would_have_to_be_guessed_is_refused_with_its_cause() {
         (gzip(&utf16(table, u16::to_be_bytes)), "UTF-16 without a byte-order mark"),
         (utf32, "UTF-32"),
         (b"PK\x03\x04".to_vec(), "zip archive"),
-        (b"key, value\na, b\n".to_vec(), "a space after ','"),
-        (b"key; value;\na; b;\n".to_vec(), "a space after ';'"),
+        (b"key, value\na, b\n".to_vec(), "a space beside ','"),
+        (b"key ,value\na ,b\n".to_vec(), "a space beside ','"),
+        (b"key; value;\na; b;\n".to_vec(), "a space beside ';'"),
     ] {
         let results = results(file.as_slice());
         let [Err(error)] = &results[..] else { panic!("{words}: {results:?}") };
