@@ -13,7 +13,9 @@ import signal
 import sys
 import tempfile
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from harness import CheckError, require, wait_for
 
@@ -55,14 +57,18 @@ def compare(cluster: Cluster, ledger: dict[str, str], what: str) -> None:
 
 def check_findings(cluster: Cluster, absent: int) -> None:
     """Each remaining gateway must blame the absent node alone, whichever releases it and the director run."""
+    findings: list[dict[str, Any]] = []
+
+    def blames_absent_node(node: int) -> bool:
+        findings[:] = cluster.insist(node, "/v1/status")["findings"]
+        return {name for finding in findings for name in finding.get("nodes", [])} == {cluster.names[absent]}
+
     for node in set(NODES) - {absent}:
-
-        def blames_absent_node(node: int = node) -> bool:
-            findings = cluster.insist(node, "/v1/status")["findings"]
-            blamed = {name for finding in findings for name in finding.get("nodes", [])}
-            return blamed == {cluster.names[absent]}
-
-        wait_for(f"{cluster.names[node]} blames only {cluster.names[absent]}", blames_absent_node)
+        try:
+            wait_for(f"{cluster.names[node]} blames only {cluster.names[absent]}", partial(blames_absent_node, node))
+        except CheckError:
+            print(f"the last findings were {findings}")
+            raise
 
 
 def roll(cluster: Cluster, load: Load, executable: Path, name: str, killed: int) -> None:
