@@ -16,10 +16,14 @@ use crate::Outcome;
 
 /// Runs a command that must end with status 2 and these words.
 fn refused(arguments: &[&str], words: &[&str]) -> Outcome {
+    fails(2, arguments, words)
+}
+
+fn fails(status: i32, arguments: &[&str], words: &[&str]) -> Outcome {
     let mut command = Command::new(executable()?);
     let output = command.args(arguments).stdin(Stdio::null()).output()?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.code() == Some(2), "{arguments:?}: {output:?}");
+    ensure!(output.status.code() == Some(status), "{arguments:?}: {output:?}");
     ensure!(output.stdout.is_empty(), "{arguments:?}: {output:?}");
     ensure!(!said.contains("panicked"), "{said}");
     for word in words {
@@ -75,7 +79,9 @@ fn flags_and_addresses() -> Outcome {
     gateway(&["node-1", "--otlp", "nonsense"], &["nonsense", "http://host:4318"])?;
     let held = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = held.local_addr()?.to_string();
-    gateway(&["node-1", "--bind", &address], &[&address, "in use"])?;
+    // The port may become free, so a supervisor should try again.
+    let busy = [&["gateway"], &service[..], &["node-1", "--bind", &address]].concat();
+    fails(1, &busy, &[&address, "in use"])?;
     refused(&[&["storage"], &service[..], &["node-1"]].concat(), &["storage", "--data-dir"])?;
     ensure!(std::fs::read_dir(directory.path())?.count() == 1, "something was written");
     Ok(())
