@@ -1,7 +1,7 @@
 //! Converts the rows that format levels 1 to 8 have stored, before the storage serves anything.
 //!
 //! Such a row holds the bare value, and its key's version is in a separate *version row*: `a` is
-//! `1`, and `\xff/versions/of/a` is 70. Both become one [row](crate::row). Releases up to 0.5.0
+//! `1`, and `\xff/versions/of/a` is 70. Both become one [`row`]. Releases up to 0.5.0
 //! began every store in the old format and converted it in the background, so their stores can
 //! have such rows at any level.
 //!
