@@ -1,7 +1,7 @@
 //! How it is noted which attempts at a commit took effect.
 //!
 //! An attempt has a key of its own, which it reads and writes, so that of several with one key at most one is committed.
-//! What is stored is one row for each batch, which has all of its attempts.
+//! Each batch stores one row that lists all of its attempts.
 
 use crate::{Key, KeyRange, Mutation, Value, Version, Versionstamp};
 

@@ -11,7 +11,7 @@ use crate::setup::Setup;
 
 /// One seed in this many is a variant. It shares no factor with the moduli that choose a seed's latency and setup.
 const SHARE: u64 = 7;
-/// Those seeds are divided into this many parts: one for each variant before [`Variant::Level4`], and
+/// The seeds of variants form this many parts: one for each variant before [`Variant::Level4`], and
 /// the others for the [`OLD_LEVELS`]. The number shares no factor with those moduli either.
 /// [`Variant::Lasting`] and [`Variant::Tenants`] have shares of their own.
 const SHARING: u64 = 13;

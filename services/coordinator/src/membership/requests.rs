@@ -349,7 +349,7 @@ fn check_waiting(
     Ok(())
 }
 
-/// What a request's attempts to have its change recorded have shown.
+/// The results of a request's attempts to record its change.
 #[derive(Default)]
 struct Attempts {
     /// True once a failure no longer means that nothing has changed.

@@ -32,7 +32,7 @@ use crate::epoch::fatal::RedactedError;
 
 type Member = StorageMember<ServiceRef>;
 
-/// What a member must do within [`CONFIG_TEAM_TIMEOUT`], from the least to the most.
+/// The requirement that a member must meet within [`CONFIG_TEAM_TIMEOUT`], weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Requirement {
     /// Report its status.
