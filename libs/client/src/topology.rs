@@ -100,24 +100,15 @@ impl Topology {
     ///
     /// A cluster that accepts no commits yet passes, because its first recovery may be about to migrate it.
     pub(crate) fn check_level(&self) -> Result<(), ClientError> {
-        if !self.live.accepting_commits {
+        let level = self.live.recorded.config.format_level;
+        if !self.live.accepting_commits || level >= SERVED_LEVEL {
             return Ok(());
         }
 
-        let config = &self.live.recorded.config;
-        let level = config.format_level;
-        let detail = if level < SERVED_LEVEL {
-            format!(
-                "the cluster is at format level {level}, and this client needs {SERVED_LEVEL}: once every node runs \
-                 release 0.5.0, run `plinth config raise {SERVED_LEVEL}`"
-            )
-        } else if config.parameters.legacy_versionstamps != 0 {
-            "the cluster has legacy_versionstamps=1, which this release does not support: clear it \
-             through a node of release 0.5.0"
-                .to_owned()
-        } else {
-            return Ok(());
-        };
+        let detail = format!(
+            "the cluster is at format level {level}, and this client needs {SERVED_LEVEL}: once every node runs \
+             release 0.5.0, run `plinth config raise {SERVED_LEVEL}`"
+        );
         Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::Unsatisfiable, detail))))
     }
 

@@ -19,8 +19,13 @@ pub(crate) const MAJORITY_LEVEL: u32 = 20;
 /// Below this level, a cluster did not look for a standby in its bucket.
 const STANDBYS_LEVEL: u32 = 22;
 
-/// The levels that change who has access or how much disk is used, each with its effect.
-const EFFECTS: [(u32, &str); 8] = [
+/// The levels that change who has access, what a request means or how much disk is used, each with its effect.
+const EFFECTS: [(u32, &str); 9] = [
+    (
+        APPENDED_VERSIONSTAMPS_LEVEL,
+        "legacy_versionstamps is set, so a versionstamp without an offset is refused; a client \
+         must send \"offset\": 0 to replace the first ten bytes",
+    ),
     (18, "if any gateway runs with --etcd-client-ca, all gateways refuse anonymous callers"),
     (
         19,
@@ -61,9 +66,6 @@ const EFFECTS: [(u32, &str); 8] = [
     ),
 ];
 
-const VERSIONSTAMPS_EFFECT: &str = "legacy_versionstamps no longer applies: a versionstamp \
-    without an offset is appended, so a client must send \"offset\": 0 to replace the first ten bytes";
-
 impl<S> SystemConfig<S> {
     /// Makes a configuration of any release fit to serve. One of this release stays as it is.
     pub fn migrate(&mut self) {
@@ -71,7 +73,10 @@ impl<S> SystemConfig<S> {
         if self.format_level < STANDBYS_LEVEL {
             self.parameters.forbid_standbys = 1;
         }
-        self.parameters.legacy_versionstamps = 0;
+        // The clients of this cluster would write other keys than before, without noticing.
+        if self.format_level < APPENDED_VERSIONSTAMPS_LEVEL {
+            self.parameters.legacy_versionstamps = 1;
+        }
         self.format_level = self.format_level.max(SERVED_LEVEL);
     }
 
@@ -79,13 +84,6 @@ impl<S> SystemConfig<S> {
     #[must_use]
     pub fn migration_effects(&self) -> Vec<&'static str> {
         let gained = EFFECTS.into_iter().filter(|(level, _)| self.format_level < *level);
-        let mut effects: Vec<_> = gained.map(|(_, effect)| effect).collect();
-
-        if self.format_level < APPENDED_VERSIONSTAMPS_LEVEL
-            || self.parameters.legacy_versionstamps != 0
-        {
-            effects.push(VERSIONSTAMPS_EFFECT);
-        }
-        effects
+        gained.map(|(_, effect)| effect).collect()
     }
 }

@@ -29,7 +29,7 @@ pub(crate) enum UnsupportedUpgrade {
     )]
     OldLevel(u32),
     #[error(
-        "the cluster has legacy_versionstamps=1, which this release ignores: start this node with 0.5.0 again, make every \
+        "the cluster has legacy_versionstamps=1, so this node would refuse a versionstamp without an offset: start it with 0.5.0 again, make every \
          client send \"offset\": 0 with a versionstamp that replaces the first ten bytes, and then run \
          `plinth config set legacy_versionstamps=0` with 0.5.0"
     )]

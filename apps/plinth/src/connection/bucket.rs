@@ -142,12 +142,6 @@ impl Source {
         })?;
         plan.restore.version_floor =
             plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
-        if original.parameters.legacy_versionstamps != 0 {
-            note!(
-                "warning: the original had legacy_versionstamps=1, which is not restored: send \
-                 \"offset\": 0 with a versionstamp that replaces the first ten bytes"
-            );
-        }
 
         Ok(Some(Source {
             at: args.at.map(|at| at.to_string()),

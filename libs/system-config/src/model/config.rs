@@ -186,10 +186,9 @@ pub struct Parameters {
     pub max_log_backlog_bytes: u64,
     /// How long a storage may be down before its shards are copied to another. 1,000 to 604,800,000 (a week). Applied live.
     pub storage_lost_ms: u64,
-    /// Not a parameter. Release 0.5.0 may have stored 1, which prevents a rolling upgrade, and
-    /// which the next recovery clears.
+    /// 1 refuses a versionstamp without an offset, because the cluster's clients may expect it to replace the first ten
+    /// bytes instead of being appended. Set by the migration of old data. Left out if 0. Applied live.
     #[serde(skip_serializing_if = "is_zero")]
-    #[schema(ignore)]
     pub legacy_versionstamps: u32,
     /// How long storages keep history for reads at older versions and for watches that resume. 0 to 604,800,000 (a
     /// week); 600,000 in a new cluster. Left out if 300,000. A change begins an epoch.

@@ -40,11 +40,6 @@ pub enum ParameterError {
         /// The name.
         name: String,
     },
-    /// A parameter of release 0.5.0 that is always 0 now.
-    #[error(
-        "legacy_versionstamps can no longer be set: send \"offset\": 0 with a versionstamp that replaces the first ten bytes"
-    )]
-    LegacyVersionstamps,
     /// It is out of its bounds.
     #[error("{name} is {value}, and must be from {least} to {most}")]
     OutOfBounds {
@@ -74,7 +69,6 @@ impl ParameterError {
         match self {
             ParameterError::Unknown { name } => name,
             ParameterError::OutOfBounds { name, .. } => name,
-            ParameterError::LegacyVersionstamps => "legacy_versionstamps",
             ParameterError::FewerLogsThanCopies { .. } => "logs",
         }
     }
@@ -127,6 +121,7 @@ impl Parameters {
             "window_versions" => self.window_versions = value,
             "max_log_backlog_bytes" => self.max_log_backlog_bytes = value,
             "storage_lost_ms" => self.storage_lost_ms = value,
+            "legacy_versionstamps" => self.legacy_versionstamps = count,
             "history_ms" => self.history_ms = value,
             "history_bytes" => self.history_bytes = value,
             "history_hold_bytes" => self.history_hold_bytes = value,
@@ -143,9 +138,6 @@ impl Parameters {
             "default_storage_bytes" => self.default_storage_bytes = value,
             "default_watches" => self.default_watches = count,
             "forbid_standbys" => self.forbid_standbys = count,
-            // Release 0.5.0 shows this parameter, and a client may send back what it has read.
-            "legacy_versionstamps" if value == 0 => {}
-            "legacy_versionstamps" => return Err(ParameterError::LegacyVersionstamps),
             _ => return Err(ParameterError::Unknown { name: name.to_owned() }),
         }
         Ok(())
@@ -153,7 +145,7 @@ impl Parameters {
 
     /// Every parameter by name, in the order of the fields.
     #[must_use]
-    pub fn all(&self) -> [Parameter; 29] {
+    pub fn all(&self) -> [Parameter; 30] {
         // Taken apart by name, so that a new field can't be forgotten here.
         let Parameters {
             replication,
@@ -169,7 +161,7 @@ impl Parameters {
             window_versions,
             max_log_backlog_bytes,
             storage_lost_ms,
-            legacy_versionstamps: _,
+            legacy_versionstamps,
             history_ms,
             history_bytes,
             history_hold_bytes,
@@ -206,6 +198,7 @@ impl Parameters {
             new_epoch("window_versions", window_versions, 1_000_000, 60_000_000),
             live("max_log_backlog_bytes", max_log_backlog_bytes, MIB, TIB),
             live("storage_lost_ms", storage_lost_ms, 1_000, WEEK_MS),
+            live("legacy_versionstamps", legacy_versionstamps.into(), 0, 1),
             new_epoch("history_ms", history_ms, 0, WEEK_MS),
             new_epoch("history_bytes", history_bytes, MIB, TIB),
             live("history_hold_bytes", history_hold_bytes, 0, TIB),
@@ -250,6 +243,7 @@ mod tests {
     #[test]
     fn names_are_those_of_the_json_fields() {
         let parameters = Parameters {
+            legacy_versionstamps: 1,
             history_ms: 1,
             history_bytes: MIB,
             history_hold_bytes: MIB,

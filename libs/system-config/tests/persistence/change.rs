@@ -77,18 +77,6 @@ fn every_problem_names_its_parameter() {
 }
 
 #[test]
-fn legacy_versionstamps_can_be_sent_back_but_not_set() {
-    let recorded = samples::recorded(2, 5);
-    let shown = changes(&[("legacy_versionstamps", 0), ("rejoin_grace_ms", 5)]);
-    let proposal = recorded.propose(&shown, &nodes(3)).unwrap();
-    assert_eq!(proposal.describe(), "rejoin_grace_ms from 200 to 5");
-
-    let all = refused(&recorded, &[("legacy_versionstamps", 1)], &nodes(3));
-    assert_eq!(all[0].0, "legacy_versionstamps");
-    assert!(all[0].1.contains("\"offset\": 0"), "{all:?}");
-}
-
-#[test]
 fn what_is_so_already_is_no_change() {
     let recorded = samples::recorded(2, 5);
     let proposal = recorded.propose(&changes(&[("logs", 3)]), &nodes(0)).unwrap();

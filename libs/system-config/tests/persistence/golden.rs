@@ -295,16 +295,18 @@ fn every_served_level_is_written_byte_for_byte() {
 }
 
 #[test]
-fn the_migration_changes_only_the_level_and_forbids_standbys_where_there_were_none() {
+fn the_migration_raises_the_level_and_forbids_only_what_the_old_level_lacked() {
     for level in 0..=FORMAT_LEVEL {
         let mut expected = golden(level).config;
         let mut config = expected.clone();
-        config.parameters.legacy_versionstamps = 1;
         config.migrate();
 
         expected.format_level = level.max(SERVED_LEVEL);
         if level < 22 {
             expected.parameters.forbid_standbys = 1;
+        }
+        if level < 5 {
+            expected.parameters.legacy_versionstamps = 1;
         }
         assert_eq!(config, expected, "level {level}");
         assert!(config.migration_effects().is_empty(), "level {level}");
@@ -317,11 +319,6 @@ fn the_migration_names_only_the_effects_that_the_old_level_lacked() {
         let effects = golden(level).config.migration_effects();
         assert_eq!(effects.len(), count, "level {level}: {effects:?}");
     }
-
-    let mut config = golden(SERVED_LEVEL).config;
-    config.parameters.legacy_versionstamps = 1;
-    let effects = config.migration_effects();
-    assert!(matches!(effects[..], [only] if only.contains("legacy_versionstamps")), "{effects:?}");
 }
 
 #[test]

@@ -17,19 +17,16 @@ use crate::epoch::context::EpochContext;
 pub(super) async fn prepare(ctx: &EpochContext, locked: &Locked) {
     let Some(previous) = &locked.recorded else { return };
 
-    let effects = previous.config.migration_effects();
-    if effects.is_empty() {
+    let level = previous.config.format_level;
+    if level >= SERVED_LEVEL {
         return;
     }
 
-    let level = previous.config.format_level;
     await_upgrade(ctx, level).await;
-    if level < SERVED_LEVEL {
-        tracing::warn!(
-            "this recovery is about to raise the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
-        );
-    }
-    for effect in effects {
+    tracing::warn!(
+        "this recovery is about to raise the format level from {level} to {SERVED_LEVEL}, the lowest that this release serves"
+    );
+    for effect in previous.config.migration_effects() {
         tracing::warn!("after this recovery, {effect}");
     }
 }
@@ -46,14 +43,10 @@ async fn await_upgrade(ctx: &EpochContext, level: u32) {
         let outdated: Vec<_> = outdated.map(|report| &report.node).collect();
         let Some(first) = outdated.first() else { break };
 
-        let subject = if level < SERVED_LEVEL {
-            format!("the format level must rise from {level} to {SERVED_LEVEL}")
-        } else {
-            "legacy_versionstamps must be cleared".to_owned()
-        };
         let reason = format!(
-            "{subject} for good, but {first} runs an earlier release: stop or upgrade that node, \
-             or put the earlier release back on all nodes"
+            "the format level must rise from {level} to {SERVED_LEVEL} for good, but {first} runs \
+             an earlier release: stop or upgrade that node, or put the earlier release back on \
+             all nodes"
         );
         ctx.blocked(Blocker::new(reason).blaming(outdated));
         sleep(RETRY).await;

@@ -100,14 +100,14 @@ async fn the_first_recovery_raises_an_old_level_once_no_node_reports_an_earlier_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_recovery_clears_legacy_versionstamps_and_keeps_allowing_standbys() {
+async fn the_first_recovery_keeps_legacy_versionstamps_and_still_allows_standbys() {
     for level in [22, SERVED_LEVEL] {
         let neighbours = one_epoch().await;
-        let parameters = neighbours.world().recorded.clone().unwrap().config.parameters;
         rewrite(&neighbours, |recorded| {
             recorded.config.format_level = level;
             recorded.config.parameters.legacy_versionstamps = 1;
         });
+        let parameters = neighbours.world().recorded.clone().unwrap().config.parameters;
 
         let director = Director::appointed(&neighbours, &[]).await;
         assert_eq!(director.until_ready().await.recorded.config.parameters, parameters);

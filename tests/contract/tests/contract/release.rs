@@ -27,13 +27,6 @@ const BREAKS: [&str; 10] = [
     // These operations are named `set_versionstamped_key` and `set_versionstamped_value`.
     "POST /v1/keys/{key}/atomic request.op=versionstamped_key",
     "POST /v1/keys/{key}/atomic request.op=versionstamped_value",
-    // The parameter is gone.
-    "PATCH /v1/config request.parameters.legacy_versionstamps",
-    "PATCH /v1/config response.parameters.legacy_versionstamps",
-    "GET /v1/config response.parameters.legacy_versionstamps",
-    "GET /v1/layout response.config.parameters.legacy_versionstamps",
-    "GET /v1/layout response.recorded.config.parameters.legacy_versionstamps",
-    "GET /v1/recovery_plan response.recorded.config.parameters.legacy_versionstamps",
 ];
 
 #[derive(Deserialize)]

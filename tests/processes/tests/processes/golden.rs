@@ -41,10 +41,14 @@ fn served_level(expected: &Expected) -> u32 {
     expected.config.format_level.max(SERVED_LEVEL)
 }
 
-/// Returns the parameters with which a directory serves. Only one that is older than standbys forbids them.
+/// Returns the parameters with which a directory serves. Only an older one forbids standbys or appended versionstamps.
 fn served_parameters(expected: &Expected) -> Parameters {
     let forbid_standbys = u32::from(expected.config.format_level < 22);
-    Parameters { forbid_standbys, legacy_versionstamps: 0, ..expected.config.parameters.clone() }
+    let mut parameters = Parameters { forbid_standbys, ..expected.config.parameters.clone() };
+    if expected.config.format_level < 5 {
+        parameters.legacy_versionstamps = 1;
+    }
+    parameters
 }
 
 /// All that was written is there.
@@ -484,7 +488,6 @@ fn a_directory_of_level_1_is_raised_to_the_newest_level() -> Outcome {
     is_listed(&cluster)?;
     let use_majority = ["config", "set", "majority_commit=1"];
     added::done(&cluster, &[&use_majority[..], &["--dry-run"]].concat(), "majority_commit")?;
-    added::refused(&cluster, &["config", "set", "legacy_versionstamps=1"], "can no longer be set")?;
     asks_for_what_it_needs(&cluster)?;
     raise(&cluster, &["1"], false, "never goes back")?;
     raise(&cluster, &[&SERVED_LEVEL.to_string()], true, "already")?;

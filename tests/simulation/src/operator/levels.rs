@@ -16,6 +16,9 @@ use crate::recording::Recording;
 use crate::scene::Stage;
 use crate::workloads;
 
+/// Below this level, a versionstamp without an offset replaced the first ten bytes.
+const APPENDED_VERSIONSTAMPS_LEVEL: u32 = 5;
+
 /// Below this level, a cluster had no standbys, and its first recovery forbids them.
 const STANDBYS_LEVEL: u32 = 22;
 
@@ -25,7 +28,9 @@ pub(super) async fn migrate(shift: &Shift<'_>, recording: &Recording) -> anyhow:
 
     // The first recovery changes no other parameter.
     let forbid_standbys = u32::from(recording.format_level < STANDBYS_LEVEL);
-    let parameters = Parameters { forbid_standbys, ..recording.parameters.clone() };
+    let legacy_versionstamps = u32::from(recording.format_level < APPENDED_VERSIONSTAMPS_LEVEL);
+    let parameters =
+        Parameters { forbid_standbys, legacy_versionstamps, ..recording.parameters.clone() };
     let fate = ChangeFate::Unknown(Stamp::default(), parameters.clone());
     scene.history.record().changes.push(Change { ended: 0, fate });
 

@@ -1,6 +1,9 @@
 //! The meaning of a versionstamp without an offset.
 
+use std::time::Duration;
+
 use serde_json::json;
+use tokio::time::sleep;
 
 use crate::harness::{Client, simulate};
 
@@ -25,6 +28,40 @@ async fn lengths(client: &Client) -> Vec<usize> {
 fn a_versionstamp_is_appended() -> Result<(), String> {
     simulate(1, None, async |bed| {
         assert_eq!(lengths(&bed.anonymous).await, [21; 3]);
+        Ok(())
+    })
+}
+
+#[test]
+fn a_cluster_whose_clients_may_expect_the_old_meaning_asks_for_an_offset() -> Result<(), String> {
+    simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        let set_parameter = async |value: u32| {
+            let patch = json!({"parameters": {"legacy_versionstamps": value}});
+            let operator = bed.service.with("if-match", "*");
+            operator.until(200, &format!("PATCH /v1/config {patch}")).await;
+            // Gateways learn of a change within a second.
+            sleep(Duration::from_secs(1)).await;
+        };
+        set_parameter(1).await;
+
+        let id = client.send("POST /v1/transactions/begin").await.field("transaction");
+        let key =
+            json!({"mutations": [{"set_versionstamped_key": {"key": "0123456789", "value": "v"}}]});
+        let value = json!({"op": "set_versionstamped_value", "operand": "0123456789!"});
+        for request in [
+            format!("POST /v1/transactions {key}"),
+            format!("POST /v1/transactions/{id}/operations {key}"),
+            format!("POST /v1/keys/a/atomic {value}"),
+        ] {
+            assert_eq!(client.send(&request).await.status, 400, "{request}");
+        }
+        let placed =
+            json!({"op": "set_versionstamped_value", "operand": "0123456789!", "offset": 0});
+        client.until(200, &format!("POST /v1/keys/a/atomic {placed}")).await;
+
+        set_parameter(0).await;
+        assert_eq!(lengths(client).await, [21; 3]);
         Ok(())
     })
 }

@@ -87,7 +87,7 @@ impl<'a> Interactive<'a> {
             Step::Get(key) => self.scoped.authorize_read(&KeyRange::single(key))?,
             Step::List(listing) => self.scoped.authorize_read(&listing.range)?,
             Step::Preview(range) => self.scoped.authorize_read(range)?,
-            Step::Apply(plan) => authorize(&self.scoped, plan)?,
+            Step::Apply(plan) => authorize(&self.scoped, plan).await?,
         }
         let number = match self.locate(id, ended)? {
             Routed::Local(number) => number,

@@ -19,7 +19,7 @@ use crate::core::engine::Scoped;
 use crate::core::held_slot::HeldSlot;
 use crate::core::leases::new_lease;
 use crate::core::memory::Reservation;
-use crate::errors::{BodyError, failed};
+use crate::errors::{BodyError, failed, invalid};
 use crate::http::request::{
     IdempotencyKey, Plan, max_range_bytes, outcome_unknown, spares_other_attempts,
 };
@@ -64,7 +64,7 @@ pub(crate) async fn write(
 
 /// Authorizes a plan, and delays it if it grants leases while their expiry is behind.
 async fn admit(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Failure> {
-    authorize(scoped, plan)?;
+    authorize(scoped, plan).await?;
     scoped.count(plan.accesses());
     scoped.expiry().admit(plan.grants()).await.map_err(failed)?;
     Ok(())
@@ -205,10 +205,22 @@ fn is_settled(is_looked_up: bool, Failure(problem): &Failure) -> bool {
     is_looked_up && !spares_other_attempts(problem)
 }
 
-/// Checks that the caller may read and write every range that a plan does.
-pub(super) fn authorize(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Failure> {
+/// Checks that the caller may read and write every range that a plan does, and that the plan means what its sender expects.
+pub(super) async fn authorize(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Failure> {
     plan.read_ranges().try_for_each(|range| scoped.authorize_read(&range))?;
     scoped.authorize_writes(plan.write_ranges())?;
+
+    if plan.lacks_offset {
+        let topology = Box::pin(scoped.topology()).await?;
+        if topology.live.recorded.config.parameters.legacy_versionstamps != 0 {
+            return Err(invalid(
+                "offset",
+                "a versionstamp needs an offset, because one without it used to replace the first ten bytes in this \
+                 cluster: send \"offset\": 0 for that. To have it appended, run `plinth config set legacy_versionstamps=0` \
+                 once no client relies on the old meaning",
+            ));
+        }
+    }
     Ok(())
 }
 

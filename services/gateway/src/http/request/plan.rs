@@ -44,6 +44,8 @@ pub(crate) struct Plan {
     pub(crate) checks: Vec<(Key, Expected)>,
     pub(crate) reads: Vec<ReadSpec>,
     pub(crate) actions: Vec<Action>,
+    /// True if the request has a versionstamp without an offset.
+    pub(crate) lacks_offset: bool,
 }
 
 impl Plan {
@@ -103,13 +105,19 @@ impl Plan {
             }
         }
 
+        let lacks_offset = changes.iter().any(|change| match change {
+            Change::SetVersionstampedKey(stamping) | Change::SetVersionstampedValue(stamping) => {
+                stamping.offset.is_none()
+            }
+            _ => false,
+        });
         let actions = changes.into_iter().map(Action::from).collect();
-        Ok(Plan { checks, reads: Vec::new(), actions })
+        Ok(Plan { checks, reads: Vec::new(), actions, lacks_offset })
     }
 
     /// Returns a plan with one mutation, applied only if `checks` hold.
     pub(crate) fn write(checks: Vec<(Key, Expected)>, action: Action) -> Plan {
-        Plan { checks, reads: Vec::new(), actions: vec![action] }
+        Plan { checks, reads: Vec::new(), actions: vec![action], lacks_offset: false }
     }
 
     /// Returns true if any mutation is an atomic operation.
