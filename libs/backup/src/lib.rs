@@ -10,7 +10,7 @@
 //! | `bucket` | the operations on a destination, and their implementations |
 //! | [`format`](mod@format) | the names and contents of objects |
 //! | `faults` | the deliberate bugs of the simulation |
-//! | `old_data` | the meaning of the format level in a configuration from a backup |
+//! | `old_data` | the meaning of old configurations and claims in a backup |
 //! | `envelope` | compression, encryption and checksums |
 //! | `store` | reads and writes typed objects |
 //! | `catalog` | finds the timelines in a bucket, and searches them |

@@ -1,4 +1,4 @@
-//! The meaning of the format level in a configuration that was read from a backup.
+//! The meaning of old configurations and claims that were read from a backup.
 //!
 //! A cluster that serves has at least level 27, but a backup can have any level. It may be years
 //! old, or come from a primary that is upgraded after its standby.
@@ -7,6 +7,8 @@
 
 use plinth_system_config::SystemConfig;
 use plinth_types::ServiceRef;
+
+use crate::succession::Successor;
 
 type Config = SystemConfig<ServiceRef>;
 
@@ -42,6 +44,16 @@ pub(crate) fn has_succession(primary: &Config, had_succession: bool) -> bool {
     let backups = &primary.backups;
     let is_handing_over = backups.standby().is_some() && backups.continuous.is_some();
     primary.format_level >= SUCCESSION_LEVEL && (had_succession || !is_handing_over)
+}
+
+/// Returns true if a standby that is silent about one of these planned claims may be a primary.
+///
+/// Below level 27, a standby that is promoted by force keeps the name of its planned claim. Without
+/// the bucket it leaves no trace of that, and a successor to the claim would later make it step
+/// down, with commits that it has acknowledged. A claim does not name its level, so this holds for
+/// every claim of release 0.5.0 and earlier.
+pub(crate) fn may_hide_promotion(claims: &[Successor]) -> bool {
+    claims.iter().any(|claim| !claim.needs_handover)
 }
 
 #[cfg(test)]

@@ -45,6 +45,10 @@ pub(crate) struct Successor {
     pub(crate) tenure: Tenure,
     /// True if it does not wait for the primary.
     pub(crate) is_forced: bool,
+    /// True if the standby never opens this tenure without a handover, because a forced promotion
+    /// takes another name. Planned claims of release 0.5.0 and earlier lack this promise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) needs_handover: bool,
     /// About the version with which it begins, and the time of the claim.
     pub(crate) start: Point,
     /// The [parameters](chosen_parameters) in which it has differed from its primary.
@@ -219,6 +223,7 @@ pub(crate) async fn reclaim(
     let own = Successor {
         tenure: Tenure { cluster: primary.cluster, name },
         is_forced: true,
+        needs_handover: false,
         start: Point::default(),
         parameters: BTreeMap::new(),
     };
@@ -320,6 +325,7 @@ mod tests {
         Successor {
             tenure,
             is_forced,
+            needs_handover: !is_forced,
             start: Point::default(),
             parameters: [("logs".to_owned(), 3)].into(),
         }
@@ -398,6 +404,8 @@ mod tests {
             r#""start":{"version":"0","unix_ms":0},"parameters":{"logs":3}},{"handover":{"timeline":"t","version":"5"}},"forced"]"#
         );
         assert_eq!(stored, expected);
+        let planned = serde_json::to_string(&claim("b", false)).unwrap();
+        assert!(planned.contains(r#""is_forced":false,"needs_handover":true,"#), "{planned}");
         let verdicts = serde_json::to_string(&[Verdict::Accepted, Verdict::Cancelled]).unwrap();
         assert_eq!(verdicts, r#"["accepted","cancelled"]"#);
     }

@@ -1,6 +1,8 @@
 //! A primary's part in a succession: it notices its standbys, answers their claims, and fences the primary that it has replaced.
 
 mod predecessors;
+#[cfg(test)]
+mod tests;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use super::changed_keys;
 use super::claim::{Claim, Config};
 use super::env::{Env, WITHIN};
 use crate::succession::{self, Action, Event, Flag, State, Successor, Verdict, decide};
-use crate::{Error, Store};
+use crate::{Error, Store, old_data};
 
 /// A primary without a standby reads the bucket at this many segment intervals.
 const SLOW_INTERVALS: u32 = 5;
@@ -97,6 +99,8 @@ struct Responder {
     unclaimed: Option<Instant>,
     /// The standby that was asked for a sign of life, and when.
     asked: Option<(Tenure, Instant)>,
+    /// The last claim that was logged as needing an operator.
+    reported: Option<Tenure>,
 }
 
 impl Responder {
@@ -107,22 +111,44 @@ impl Responder {
         config: &Config,
         former: Option<&Continuous>,
     ) -> Result<(), Error> {
-        let (tenure, state) = (config.tenure(), state(config, store));
+        let interval = env.limits.segment_interval;
+        let action = self.settle(store, &config.tenure(), state(config, store), interval).await?;
+        match demotion(env, config, action, former) {
+            Some(change) => demote(env, change).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Carries out the actions that change only the bucket, and returns the first other one.
+    async fn settle(
+        &mut self,
+        store: &Store,
+        tenure: &Tenure,
+        state: State,
+        interval: Duration,
+    ) -> Result<Action, Error> {
         loop {
             let began = Instant::now();
-            let known = self.position.take().filter(|it| succession::base(it) == tenure);
+            let known = self.position.take().filter(|it| succession::base(it) == *tenure);
             let (position, claims, event) =
-                succession::claims(store, known.as_ref().unwrap_or(&tenure)).await?;
+                succession::claims(store, known.as_ref().unwrap_or(tenure)).await?;
             self.position = Some(position);
             let (Some(first), Some(last)) = (claims.first(), claims.last()) else {
                 (self.unclaimed, self.asked) = (Some(began), None);
-                return Ok(());
+                return Ok(Action::Wait);
             };
 
             let event = match (state, event) {
-                (State::Primary, Event::Requested) => self.check_life(env, store, first).await?,
+                (State::Primary, Event::Requested) => {
+                    self.check_life(store, first, interval).await?
+                }
                 _ => event,
             };
+            if event == Event::Abandoned && old_data::may_hide_promotion(&claims) {
+                self.report_undecided(first);
+                return Ok(Action::Wait);
+            }
+
             match decide(state, event) {
                 Action::Accept => {
                     succession::propose_verdict(store, &first.tenure, Verdict::Accepted).await?;
@@ -131,23 +157,33 @@ impl Responder {
                     tracing::warn!(standby = %first.tenure.cluster, "a planned switch is refused");
                     succession::propose_verdict(store, &first.tenure, Verdict::Cancelled).await?;
                 }
-                Action::Reclaim => succession::reclaim(store, &tenure, first, last).await?,
-                action => {
-                    let Some(change) = demotion(env, config, action, former) else { return Ok(()) };
-                    return demote(env, change).await;
-                }
+                Action::Reclaim => succession::reclaim(store, tenure, first, last).await?,
+                action => return Ok(action),
             }
         }
+    }
+
+    /// Logs once that only an operator can end a claim, with [`cancel_old_claim`].
+    fn report_undecided(&mut self, claim: &Successor) {
+        if self.reported.as_ref() == Some(&claim.tenure) {
+            return;
+        }
+        self.reported = Some(claim.tenure.clone());
+        tracing::warn!(
+            standby = %claim.tenure.cluster,
+            "a standby of release 0.5.0 or earlier has asked for a switch and is silent, so it may \
+             have been promoted by force; if it runs, let it reach the bucket and upgrade it; if it \
+             is gone for good, run `plinth backup detach` here"
+        );
     }
 
     /// Finds out whether the standby that has asked for a switch still waits for it. Needs no clock of another machine.
     async fn check_life(
         &mut self,
-        env: &Env,
         store: &Store,
         claim: &Successor,
+        interval: Duration,
     ) -> Result<Event, Error> {
-        let interval = env.limits.segment_interval;
         if self.unclaimed.is_some_and(|at| at.elapsed() < interval * FRESH_INTERVALS) {
             return Ok(Event::Requested);
         }
@@ -174,6 +210,19 @@ impl Responder {
         }
         Ok(Event::Requested)
     }
+}
+
+/// Cancels a planned switch that the primary never cancels by itself, once an operator has said
+/// that the standby is gone for good.
+pub(super) async fn cancel_old_claim(store: &Store, tenure: &Tenure) -> Result<(), Error> {
+    let (_, claims, event) = succession::claims(store, tenure).await?;
+    if let Some(first) = claims.first()
+        && event == Event::Requested
+        && old_data::may_hide_promotion(&claims)
+    {
+        succession::propose_verdict(store, &first.tenure, Verdict::Cancelled).await?;
+    }
+    Ok(())
 }
 
 /// Keeps the configuration in line with the objects of the cluster's tenure, for as long as it writes its backup.

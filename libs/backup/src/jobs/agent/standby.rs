@@ -260,7 +260,9 @@ impl Agent {
                 None => refuse("the continuous backup is off, and has no standby"),
             };
         };
-        Flag::Attached.lower(&self.env.open(&settings.location).await?, &config.tenure()).await
+        let store = self.env.open(&settings.location).await?;
+        primary::cancel_old_claim(&store, &config.tenure()).await?;
+        Flag::Attached.lower(&store, &config.tenure()).await
     }
 
     /// Returns once a gateway that has just started may serve: no standby has been promoted meanwhile, the bucket does not

@@ -33,7 +33,13 @@ async fn own_claim(env: &Env, config: &Config) -> Result<Successor, Error> {
     if !is_primary(now) || now.tenure() != config.tenure() {
         return Err(Error::Superseded);
     }
-    Ok(Successor { tenure: config.tenure(), is_forced: true, start, parameters })
+    Ok(Successor {
+        tenure: config.tenure(),
+        is_forced: true,
+        needs_handover: false,
+        start,
+        parameters,
+    })
 }
 
 /// Claims the succession for a cluster that was promoted while it could not reach the bucket.

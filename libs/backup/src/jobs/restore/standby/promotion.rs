@@ -42,6 +42,7 @@ async fn own_claim(holder: &Holder<'_>, promotion: &Promotion) -> Result<Success
     Ok(Successor {
         tenure: own_tenure(holder, promotion),
         is_forced: promotion.is_forced,
+        needs_handover: !promotion.is_forced,
         start: Point { version, unix_ms: holder.env.runtime.unix_ms() },
         parameters: holder.claim.job().await.own_parameters(holder.config),
     })
