@@ -295,6 +295,9 @@ pub struct RecoveryPlan {
     /// The configuration from which the cluster would continue; null if it would start as a new cluster.
     #[serde(default)]
     pub recorded: Option<Recorded>,
+    /// The coordinators' group, if the plan abandons it because its running majority elects no leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned_group: Option<GroupId>,
 }
 
 /// A range of keys that a manual recovery empties, or that may lose its last commits.
@@ -455,6 +458,9 @@ pub struct BootstrapReport {
     /// True if the coordinator's process has never seen an appointed director running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_fresh: bool,
+    /// The time for which the coordinator's process has been without a leader, in milliseconds. Absent in release 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leaderless_ms: Option<u64>,
 }
 
 /// The id, members and initial configuration of a new Raft group.
@@ -497,7 +503,7 @@ pub struct FoundingMember {
 /// Asks for a promise to take part in no lower ballot.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PromiseRequest {
-    /// The ballot number.
+    /// The ballot number. 0 is never promised, so such a request only renounces groups.
     pub ballot: u64,
     /// Groups that are permanently lost. A member of one renounces it durably.
     #[serde(default)]

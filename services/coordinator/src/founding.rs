@@ -8,6 +8,7 @@
 //! | `proposer` | holds a ballot on a new group |
 //! | `founder` | responds to ballots, joins and leaves; the only writer of the identity |
 //! | `rollback` | asks the peers whether this coordinator's disk is current |
+//! | `leaderless` | measures the time without a leader |
 //! | `identity` | the durable records |
 //! | `paxos` | the ballot's rules, without I/O |
 //!
@@ -18,6 +19,7 @@ mod founder;
 mod guard;
 mod identity;
 pub(crate) mod inputs;
+mod leaderless;
 mod paxos;
 mod proposer;
 mod rollback;
@@ -28,5 +30,5 @@ pub(crate) use founder::{Founder, MonitorFactory};
 pub(crate) use guard::ColdStartGuard;
 pub(crate) use identity::{Identity, TABLES};
 pub(crate) use paxos::Quorum;
-pub(crate) use proposer::{BallotOutcome, hold_ballot, new_founding, plan_ballot};
+pub(crate) use proposer::{BallotOutcome, hold_ballot, new_founding, plan_ballot, renounce};
 pub(crate) use rollback::find_duplicate;

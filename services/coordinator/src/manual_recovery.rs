@@ -7,6 +7,8 @@
 //! they have ([`without_logs`]), once they have saved the commits of the [`remaining_logs`]. Each is drawn up as a plan
 //! that says what may be lost, and is carried out only if it is still the same.
 //!
+//! A group whose majority runs may still be [`without_leader`] for good. A plan then abandons it, and the bootstrap replaces it.
+//!
 //! A storage may also have commits that a recovery has [`discarded`]. The cluster continues without it until a plan accepts that.
 //!
 //! A plan that may lose commits names the keys ([`losses`]) and skips every version that may be lost. Storages
@@ -15,6 +17,7 @@
 mod discarded;
 mod losses;
 mod remaining_logs;
+mod without_leader;
 mod without_logs;
 
 use std::collections::BTreeSet;
@@ -26,7 +29,7 @@ use plinth_api::events::{CONFIG, ClusterEvent};
 use plinth_api::{ErrorCode, Nothing, Target, storage};
 use plinth_service::{Author, Failure};
 use plinth_system_config::bootstrap::{
-    Decision, Inputs, NoOption, RecoveryOption, decide, recovery_option,
+    Abandonment, Decision, Inputs, NoOption, RecoveryOption, abandonment, decide, recovery_option,
 };
 use plinth_system_config::{
     BootstrapSource, Recorded, Resumption, Stamp, StorageMember, StorageTeam,
@@ -49,6 +52,8 @@ const COLLECTING: &str = "the coordinators are still collecting the nodes' repor
 enum Act {
     /// Found the group again.
     Found(Box<RecoveryOption>),
+    /// Renounce a group that elects no leader.
+    Abandon(Abandonment),
     /// Put a configuration in the place of the recorded one.
     Force { group: Group, expected: ConfigVersion, recorded: Box<Recorded> },
 }
@@ -79,6 +84,7 @@ pub(crate) async fn carry_out(node: &Arc<Node>, request: &CarryOut) -> Result<Ca
     let work = async move {
         match act {
             Act::Found(option) => found(&this, *option, &reason).await,
+            Act::Abandon(abandonment) => without_leader::abandon(&this, &abandonment).await,
             Act::Force { group, expected, recorded } => {
                 let events = vec![event(&this, recorded.stamp(), &reason)];
                 let command = Command::Force { expected, recorded: *recorded, events };
@@ -165,11 +171,17 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
 
     let unconfirmed = leadership.and_then(Result::err);
     let inputs = inputs::gather(&node.founder, node.env.started_at).await?;
+    let refusal = match abandonment(&inputs) {
+        Ok(abandonment) => return Ok(without_leader::to_abandon(abandonment)),
+        Err(refusal) => refusal,
+    };
+
     match (recovery_option(&inputs, now_ms), unconfirmed) {
         (Ok(_), _) if has_just_started(node) => Err(nothing(COLLECTING.to_owned())),
         (Ok(option), _) => Ok(to_found(&inputs, option)),
         // The group is only slow. It may still have lost logs or storages, which the failed read would have shown.
         (Err(NoOption::Alive(_)), Some(failure)) => Err(failure),
+        (Err(alive @ NoOption::Alive(_)), None) => Err(nothing(format!("{alive}; {refusal}"))),
         (Err(none), _) => Err(nothing(none.to_string())),
     }
 }
@@ -272,6 +284,7 @@ fn to_found(inputs: &Inputs, option: RecoveryOption) -> (RecoveryPlan, Act) {
         risks,
         losses,
         recorded: option.recorded.as_deref().cloned(),
+        abandoned_group: None,
     };
     (named(plan), Act::Found(Box::new(option)))
 }
@@ -440,6 +453,7 @@ fn to_force(group: Group, forced: Forced) -> (RecoveryPlan, Act) {
         risks,
         losses,
         recorded: Some(recorded.clone()),
+        abandoned_group: None,
     };
     (named(plan), Act::Force { group, expected, recorded: Box::new(recorded) })
 }

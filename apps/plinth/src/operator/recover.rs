@@ -174,6 +174,7 @@ mod tests {
             risks: vec!["everything".to_owned(), "more".to_owned()],
             losses: Vec::new(),
             recorded: None,
+            abandoned_group: None,
         };
         let words = in_words(&plan);
         for part in ["nobody knows", "plan 00c0ffee: begin anew", "source: default", "  - more"] {

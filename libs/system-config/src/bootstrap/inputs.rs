@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use plinth_types::{ClusterId, Epoch, GroupId, NodeId, ServiceRef, StoreId, Tag, Version};
 
@@ -140,6 +141,9 @@ pub struct Inputs {
     /// What the other coordinators answered: those of the cluster file, and those that a
     /// configuration or a group names. One that is not here is unknown.
     pub peers: BTreeMap<ServiceRef, Known<RaftState>>,
+    /// The time for which each responding coordinator, including this one, has been without a leader. Those of release
+    /// 0.5.0 do not report it, and are omitted.
+    pub leaderless: BTreeMap<ServiceRef, Duration>,
     /// The nodes that the cluster file names.
     pub initial_nodes: BTreeSet<NodeId>,
     /// What the foremen answered. A node that is not here is unknown.

@@ -21,6 +21,7 @@ mod decide;
 mod decision;
 mod group;
 mod inputs;
+mod leaderless;
 mod logs;
 mod manifests;
 mod options;
@@ -33,6 +34,7 @@ pub use decision::{Decision, Floor, Keeper, Missing, Obstacle, Outcome, apart};
 pub use inputs::{
     ForemanReport, Held, Inputs, Kept, Known, Manifest, RaftReport, RaftState, WorkerReport,
 };
+pub use leaderless::{Abandonment, LEADERLESS_WAIT, NoAbandonment, abandonment};
 pub use options::{Doubt, NoOption, RecoveryOption, recovery_option};
 pub use status::{BootstrapSource, BootstrapStatus, Rejected};
 

@@ -172,8 +172,8 @@ pub struct RecoveryOption {
 /// Why an operator has nothing to decide.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoOption {
-    /// A majority of the coordinators is there.
-    #[error("a majority of the coordinators' group {0} is running, and will recover by itself")]
+    /// A majority of the coordinators is there. If it elects no leader, see [`abandonment`](super::abandonment).
+    #[error("a majority of the coordinators' group {0} is running")]
     Alive(GroupId),
     /// The coordinators decide by themselves.
     #[error("the coordinators are about to recover by themselves")]

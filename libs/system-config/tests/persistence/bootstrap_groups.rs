@@ -1,8 +1,10 @@
 //! Which group a coordinator goes on in, where there are several.
 
+use std::time::Duration;
+
 use plinth_system_config::bootstrap::{
-    Decision, EPOCH_GAP, Known, Missing, NoOption, Obstacle, RaftReport, RaftState, decide,
-    recovery_option,
+    Decision, EPOCH_GAP, Inputs, Known, LEADERLESS_WAIT, Missing, NoAbandonment, NoOption,
+    Obstacle, RaftReport, RaftState, abandonment, decide, recovery_option,
 };
 use plinth_types::GroupId;
 
@@ -80,4 +82,63 @@ fn a_rejoin_that_waits_for_a_silent_coordinator_has_a_recovery_plan() {
     for inputs in [inputs(true, true), inputs(false, false).peer(2, Known::None)] {
         assert_eq!(recovery_option(&inputs, 0), Err(NoOption::Alive(GROUP)));
     }
+}
+
+fn voter() -> Known<RaftState> {
+    running(GROUP, 5, Some(config(5, 9)))
+}
+
+/// The first coordinators are in these states, and have long been without a leader. The others are silent.
+fn leaderless(states: &[Known<RaftState>]) -> Inputs {
+    let mut inputs = silence(states[0].clone());
+    for (on, state) in (1..).zip(states) {
+        inputs = inputs.worker(on, valid(config(5, 9)));
+        inputs.leaderless.insert(coordinator(on), LEADERLESS_WAIT);
+        if on > 1 {
+            inputs = inputs.peer(on, state.clone());
+        }
+    }
+    inputs
+}
+
+#[test]
+fn a_group_is_abandoned_only_if_every_responding_coordinator_has_long_missed_a_leader() {
+    let mut inputs = leaderless(&[voter(), voter(), voter()]);
+    assert_eq!(abandonment(&inputs).map(|plan| plan.group), Ok(GROUP));
+
+    inputs.leaderless.insert(coordinator(3), Duration::from_secs(29));
+    assert_eq!(abandonment(&inputs), Err(NoAbandonment::TooEarly));
+
+    inputs.leaderless.remove(&coordinator(3));
+    assert_eq!(abandonment(&inputs), Err(NoAbandonment::OlderRelease(coordinator(3))));
+
+    assert_eq!(abandonment(&leaderless(&[voter()])), Err(NoAbandonment::NoMajority));
+}
+
+#[test]
+fn an_abandonment_needs_a_majority_of_every_membership_in_any_log() {
+    // Only the first log has the joint phase, of whose old members two are no majority.
+    let Known::Has(RaftState::Running(report)) = voter() else { panic!("not a member") };
+    let joint = Known::Has(RaftState::Running(RaftReport {
+        members: (1..=4).map(coordinator).collect(),
+        next_members: (1..=3).map(coordinator).collect(),
+        ..report
+    }));
+    let two = leaderless(&[joint.clone(), voter()]);
+    assert_eq!(abandonment(&two), Err(NoAbandonment::TooFew(coordinator(3))));
+
+    let plan = abandonment(&leaderless(&[joint, voter(), voter()])).expect("a plan");
+    assert_eq!(plan.lacking(&[1, 2].map(coordinator).into()), [3, 4].map(coordinator).into());
+}
+
+#[test]
+fn a_partial_abandonment_can_be_finished_and_the_bootstrap_then_founds_another_group() {
+    let renounced = || given_up(voter(), None);
+    let plan = abandonment(&leaderless(&[voter(), voter()])).expect("a plan");
+    assert_eq!(abandonment(&leaderless(&[renounced(), voter()])), Ok(plan));
+
+    let finished = leaderless(&[renounced(), renounced()]);
+    assert_eq!(abandonment(&finished), Err(NoAbandonment::NoMajority));
+    let decision = decide(&finished).decision;
+    assert!(matches!(decision, Decision::Refound { .. }), "{decision:?}");
 }

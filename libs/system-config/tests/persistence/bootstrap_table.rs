@@ -96,6 +96,7 @@ pub(crate) fn silence(own: Known<RaftState>) -> Inputs {
         own,
         cluster_file: coordinators(),
         peers: BTreeMap::new(),
+        leaderless: BTreeMap::new(),
         initial_nodes: (1..=3).map(node).collect(),
         foremen: BTreeMap::new(),
         workers: BTreeMap::new(),

@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::identity::{Identity, Participation};
+use super::leaderless::LeaderlessTimer;
 use super::paxos::has_member;
 use super::rollback::{self, Voters};
 use crate::config::ASK_LIMIT;
@@ -39,6 +40,7 @@ pub(crate) struct Founder {
     registry: Arc<Registry>,
     identity: Mutex<Identity>,
     monitor: MonitorFactory,
+    leaderless: LeaderlessTimer,
 }
 
 impl Founder {
@@ -50,7 +52,20 @@ impl Founder {
         identity: Identity,
         monitor: MonitorFactory,
     ) -> Founder {
-        Founder { env, startup, consensus, registry, identity: Mutex::new(identity), monitor }
+        Founder {
+            env,
+            startup,
+            consensus,
+            registry,
+            identity: Mutex::new(identity),
+            monitor,
+            leaderless: LeaderlessTimer::default(),
+        }
+    }
+
+    /// Measures the time without a leader, for [`Founder::report`]. Never returns.
+    pub(crate) async fn time_leaderless(self: Arc<Self>) {
+        self.leaderless.run(self.env.context.runtime(), &self.consensus).await;
     }
 
     pub(crate) fn env(&self) -> &Env {
@@ -287,6 +302,8 @@ impl Founder {
     ) -> Result<(), Failure> {
         let bootstrap = record.founding.as_ref().map(status_after_founding);
         identity.enter(record).await.map_err(|error| self.env.disk_failure(&error))?;
+        // The new group gets the full time for its first election.
+        self.leaderless.reset();
         self.start_raft(identity, Trust::Whole).await.map_err(|error| self.start_failure(error))?;
 
         // Keep this coordinator's own list of unusable configurations, whoever proposed the founding.
@@ -470,6 +487,7 @@ impl Founder {
             configuration: state.recorded.clone(),
             nodes,
             is_fresh: !self.registry.has_seen_director(),
+            leaderless_ms: u64::try_from(self.leaderless.elapsed().as_millis()).ok(),
         })
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::{join, join_all};
 use plinth_api::coordinator::{BOOTSTRAP, BootstrapReport};
@@ -94,6 +95,7 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
         cluster_id,
         own: state_of(&own),
         cluster_file: env.cluster.names(),
+        leaderless: peers.values().flatten().chain([&own]).filter_map(leaderless).collect(),
         peers: peers
             .into_iter()
             .map(|(service, report)| (service, report.as_ref().map_or(Known::Unknown, state_of)))
@@ -106,6 +108,10 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     };
     faults::on_inputs(env.context.runtime(), &mut inputs);
     Ok(inputs)
+}
+
+fn leaderless(report: &BootstrapReport) -> Option<(ServiceRef, Duration)> {
+    Some((report.service.clone(), Duration::from_millis(report.leaderless_ms?)))
 }
 
 /// Derives the state of a coordinator's Raft store from its report. `responding` has the Raft ids of all that reported.

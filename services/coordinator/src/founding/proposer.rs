@@ -61,20 +61,21 @@ pub(crate) fn plan_ballot(
     lost: BTreeSet<GroupId>,
     founding: Founding,
 ) -> BallotPlan {
-    let addresses = |services: &BTreeSet<ServiceRef>| {
-        let known = |service: &ServiceRef| env.contacts.of(Some(service)).into_iter().next();
-        let address = |service: &ServiceRef| known(service).unwrap_or_default();
-        services.iter().map(|service| (service.clone(), address(service))).collect()
-    };
-
     BallotPlan {
-        members: addresses(members),
-        former: addresses(former),
+        members: addresses(env, members),
+        former: addresses(env, former),
         quorum,
         first_placeholder_id: env.context.runtime().random_u64(),
         renounce: lost.into_iter().collect(),
         founding,
     }
+}
+
+/// Returns the likeliest address of each coordinator, which is empty if none is known.
+fn addresses(env: &Env, services: &BTreeSet<ServiceRef>) -> BTreeMap<ServiceRef, String> {
+    let known = |service: &ServiceRef| env.contacts.of(Some(service)).into_iter().next();
+    let address = |service: &ServiceRef| known(service).unwrap_or_default();
+    services.iter().map(|service| (service.clone(), address(service))).collect()
 }
 
 /// Returns the name of a source, as it is stored and shown in `/v1/status`.
@@ -99,24 +100,7 @@ pub(crate) async fn hold_ballot(
     let ballot = next_ballot(heard, founder.env().context.runtime().random_u64());
     let request = PromiseRequest { ballot, renounce: plan.renounce.clone() };
     let asked = plan.participants();
-    let promises: BTreeMap<ServiceRef, Promise> =
-        join_all(asked.iter().map(|(service, address)| {
-            let request = request.clone();
-            async move {
-                let promise = if service == founder.env().context.service() {
-                    founder.promise(request).await.ok()?
-                } else {
-                    let target = Target::address(address);
-                    let peers = founder.env().context.peers();
-                    peers.call(&target, &PROMISE, &request, None, ASK_LIMIT).await.ok()?
-                };
-                Some((service.clone(), promise))
-            }
-        }))
-        .await
-        .into_iter()
-        .flatten()
-        .collect();
+    let promises = ask_for_promises(founder, &asked, &request).await;
 
     // The promises may require an earlier founding in place of the planned one.
     let founding = match plan.tally(&promises) {
@@ -150,6 +134,36 @@ pub(crate) async fn hold_ballot(
     tracing::info!(group = %request.founding.group, source = request.founding.source, "founded");
     send_founding(founder, &recipients, &request, true).await;
     BallotOutcome::Chosen
+}
+
+/// Asks coordinators to renounce a group for good, without holding a ballot. Returns those that have confirmed it.
+pub(crate) async fn renounce(
+    founder: &Arc<Founder>,
+    group: GroupId,
+    coordinators: &BTreeSet<ServiceRef>,
+) -> BTreeSet<ServiceRef> {
+    let request = PromiseRequest { ballot: 0, renounce: vec![group] };
+    let asked = addresses(founder.env(), coordinators);
+    ask_for_promises(founder, &asked, &request).await.into_keys().collect()
+}
+
+/// Returns the responses to a request for a promise. Each is durable, as is the renunciation of the request's groups.
+async fn ask_for_promises(
+    founder: &Arc<Founder>,
+    asked: &BTreeMap<ServiceRef, String>,
+    request: &PromiseRequest,
+) -> BTreeMap<ServiceRef, Promise> {
+    let responses = join_all(asked.iter().map(|(service, address)| async move {
+        let promise = if service == founder.env().context.service() {
+            founder.promise(request.clone()).await.ok()?
+        } else {
+            let target = Target::address(address);
+            let peers = founder.env().context.peers();
+            peers.call(&target, &PROMISE, request, None, ASK_LIMIT).await.ok()?
+        };
+        Some((service.clone(), promise))
+    }));
+    responses.await.into_iter().flatten().collect()
 }
 
 /// Asks coordinators to accept a founding, or to adopt it if it `is_chosen`. Returns those that did.

@@ -411,3 +411,74 @@ fn data_is_at_risk_from_the_loss_of_a_second_copy_until_the_repair() {
         assert!(is_repaired(&status), "{status}");
     });
 }
+
+/// Applies the plan for a group that elects no leader, and checks that this group never returns.
+async fn abandon_the_group(bed: &Testbed, was_interrupted: bool) {
+    const DROPS_VOTES: &str = "coordinator.drops_votes";
+    let coordinator = |node: usize| bed.service.coordinator().at(node);
+    let before = put(&bed.anonymous, "a/key").await;
+    // Time with a leader must not count towards the wait.
+    sleep(15 * SECOND).await;
+
+    let status = coordinator(0).until_json("GET /v1/status", |it| it["leader"].is_string()).await;
+    let old_group = &status["group"];
+    let leads = |node: &usize| status["leader"] == format!("coordinator-1@node-{}", node + 1);
+    let leader = (0..3).find(leads).expect("a leader");
+    let survivors = [(leader + 1) % 3, (leader + 2) % 3];
+    let admin = bed.service.at(survivors[0]);
+
+    bed.world.faults().switch_on(DROPS_VOTES, When::Always);
+    bed.power_off(leader).await;
+    sleep(20 * SECOND).await;
+    let early = admin.send("GET /v1/recovery_plan").await;
+    assert!(early.status == 404 && early.body.contains("without a leader"), "{early:?}");
+
+    // Showing the plan changes nothing.
+    let plan = admin.until(200, "GET /v1/recovery_plan").await.json();
+    assert_eq!(plan["abandoned_group"], *old_group, "{plan}");
+    for node in survivors {
+        let report = coordinator(node).until(200, "GET /v1/bootstrap").await.json();
+        assert!(report["group"] == *old_group && report["renounced"] == false, "{report}");
+    }
+
+    if was_interrupted {
+        let request = json!({"ballot": 0, "renounce": [old_group]});
+        coordinator(survivors[0]).until(200, &format!("POST /v1/ballots/promise {request}")).await;
+        sleep(5 * SECOND).await;
+    }
+    let done = admin.send(&format!("POST /v1/recovery_plan {}", json!({"id": plan["id"]}))).await;
+    assert_eq!(done.json()["losses"], json!([]));
+    let is_new = |it: &Value| !it["group"].is_null() && it["group"] != *old_group;
+    for node in survivors {
+        coordinator(node).until_json("GET /v1/status", is_new).await;
+    }
+
+    // The old leader and one survivor would be a majority of the old group. Only a leader reports the members.
+    bed.power_off(survivors[0]).await;
+    bed.world.faults().switch_off(DROPS_VOTES);
+    bed.power_on(leader).await;
+    for _ in 0..10 {
+        sleep(SECOND).await;
+        for node in [leader, survivors[1]] {
+            let members = coordinator(node).send("GET /v1/members").await;
+            assert!(members.status != 200 || is_new(&members.json()), "{members:?}");
+        }
+    }
+
+    bed.power(3).await;
+    let has_joined = |it: &Value| is_new(it) && it["ready"] == true;
+    coordinator(leader).until_json("GET /v1/status", has_joined).await;
+    assert!(put(&bed.anonymous, "a/later").await > before);
+    bed.anonymous.until(200, "GET /v1/keys/a/key").await;
+    assert_eq!(statuses_at(&bed.anonymous, "a/", before).await, [200; 3]);
+}
+
+#[test]
+fn a_majority_that_elects_nobody_is_replaced_without_loss() {
+    with_shards(3, 3, &[""], async |bed| abandon_the_group(bed, false).await);
+}
+
+#[test]
+fn an_interrupted_abandonment_is_finished_by_the_same_plan() {
+    with_shards(3, 3, &[""], async |bed| abandon_the_group(bed, true).await);
+}

@@ -35,6 +35,7 @@ fn heard(states: [Known<RaftState>; 4]) -> Inputs {
         initial_nodes: BTreeSet::new(),
         foremen: BTreeMap::new(),
         workers: BTreeMap::new(),
+        leaderless: BTreeMap::new(),
         is_patient: false,
     }
 }
