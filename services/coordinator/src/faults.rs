@@ -2,8 +2,9 @@
 //!
 //! The faults of nodes, which are real, are in `epochs::faults`.
 
+use plinth_api::ErrorCode;
 use plinth_runtime::Runtime;
-use plinth_service::Context;
+use plinth_service::{Context, Failure};
 use plinth_system_config::bootstrap::{ForemanReport, Inputs, Known};
 use plinth_types::NodeId;
 
@@ -37,4 +38,12 @@ pub(crate) fn on_silent_nodes(context: &Context, group: &Group, silent: &mut Vec
         *silent = group.members().into_iter().map(|member| member.service.node).collect();
         silent.retain(|node| *node != context.service().node);
     }
+}
+
+/// Requests for a vote never reach Raft, so a running majority elects nobody.
+pub(crate) fn on_vote_request(runtime: &Runtime) -> Result<(), Failure> {
+    if runtime.fault("coordinator.drops_votes") {
+        return Err(Failure::new(ErrorCode::NotReady, "the request for a vote was dropped"));
+    }
+    Ok(())
 }

@@ -144,6 +144,7 @@ async fn start(host: Host, config: Config, disk: Arc<dyn Disk>) -> Exit {
         }
         let bootstrap = bootstrap::run(Arc::clone(&node.founder), cold_start_wait);
         drop(context.scope().spawn("bootstrap", bootstrap));
+        drop(context.scope().spawn("leaderless", Arc::clone(&node.founder).time_leaderless()));
         drop(context.scope().spawn("leader", leader::run(Arc::clone(&node), received)));
 
         let exit = tokio::select! {

@@ -95,6 +95,7 @@ pub(super) async fn survey(node: Shared, request: SurveyMessage) -> Answer<Surve
 
 /// `POST /v1/raft/vote`.
 pub(super) async fn vote(node: Shared, request: VoteMessage) -> Answer<VoteAnswer> {
+    crate::faults::on_vote_request(node.env.context.runtime())?;
     let group = member_of(&node, request.group_id, request.to).await?;
     let candidate = request.message.vote.leader_id;
     group.progress.note_vote(candidate.node_id, candidate);

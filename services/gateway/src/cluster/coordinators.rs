@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use plinth_api::config::PatchQuery;
 use plinth_api::diagnosis::Blocker;
@@ -173,6 +174,29 @@ impl Coordinators {
             }
         }
         Err(tried.0)
+    }
+
+    /// Returns the plans that abandon a group without a leader, each with the coordinator that offers it.
+    ///
+    /// Only a coordinator that reaches enough of the others offers such a plan, so one refusal does not settle the question.
+    /// Other plans are ignored: a coordinator that is cut off offers to replace a group that is healthy.
+    pub(crate) async fn abandonments(
+        &self,
+        limit: Duration,
+    ) -> Vec<(Target, Answered<coordinator::RecoveryPlan>)> {
+        if self.leader(Epoch::ZERO).await.is_some() {
+            return Vec::new();
+        }
+
+        let asked = self.known.targets().into_iter().map(|target| async move {
+            if !self.is_there(&target, &mut Tried::default()).await {
+                return None;
+            }
+            let endpoint = coordinator::RECOVERY_PLAN;
+            let plan = self.peers.answered(&target, &endpoint, &Nothing {}, limit).await.ok()?;
+            plan.body.abandoned_group.is_some().then_some((target, plan))
+        });
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Sends an order that takes effect only if `condition` holds.

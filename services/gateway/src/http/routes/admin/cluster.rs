@@ -239,7 +239,14 @@ async fn get_recovery_plan(
     Query(query): Query<PlanQuery>,
 ) -> Result<Response, Failure> {
     let coordinators = gateway.coordinators();
-    let answer = coordinators.order(&coordinator::RECOVERY_PLAN_WITHOUT, &query, PLANNING).await?;
+    let answer =
+        match coordinators.order(&coordinator::RECOVERY_PLAN_WITHOUT, &query, PLANNING).await {
+            Err(failure) if failure.0.code == ErrorCode::NotFound => {
+                let (_, plan) = coordinators.abandonments(PLANNING).await.pop().ok_or(failure)?;
+                plan
+            }
+            answer => answer?,
+        };
     Ok(served(answer.map(|plan| caller.view(plan))))
 }
 
@@ -248,7 +255,17 @@ async fn carry_out_recovery_plan(
     _: Query<Nothing>,
     Json(request): Json<CarryOut>,
 ) -> Result<Response, Failure> {
-    gateway.coordinators().order(&coordinator::CARRY_OUT, &request, CARRYING_OUT).await.map(served)
+    let coordinators = gateway.coordinators();
+    let failure = match coordinators.order(&coordinator::CARRY_OUT, &request, CARRYING_OUT).await {
+        Err(failure) if failure.0.code == ErrorCode::NotFound => failure,
+        result => return result.map(served),
+    };
+
+    // Nothing was done, and the plan may have come from another coordinator.
+    let mut offers = coordinators.abandonments(PLANNING).await.into_iter();
+    let (target, _) = offers.find(|(_, plan)| plan.body.id == request.id).ok_or(failure)?;
+    let peers = gateway.context().peers();
+    Ok(served(peers.answered(&target, &coordinator::CARRY_OUT, &request, CARRYING_OUT).await?))
 }
 
 async fn list_processes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
