@@ -75,7 +75,7 @@ impl PageRead {
             // A bulk scan would read thousands of stubs, of which the page takes a few.
             limit.rows = LARGE_ROWS;
         }
-        let scanned = scan(store, table, range, limit)?;
+        let scanned = scan_intact(store, table, range, limit)?;
 
         let covered = tables::split(range, &scanned, Direction::Forward).0;
         let last_change = last_change.filter(|_| covered == *range);
@@ -93,6 +93,22 @@ fn scan(
 ) -> Result<Scanned, StoreError> {
     let (from, to) = (range.from.as_bytes(), range.to.as_ref().map(Key::as_bytes));
     store.scan_part(table, from, to, Direction::Forward, limit)
+}
+
+/// Scans fewer rows if there is damage among them, and fails only at the first row. The newcomer
+/// then asks another member for that row, which may have damage elsewhere in the same page.
+fn scan_intact(
+    store: &dyn Reader,
+    table: Table,
+    range: &KeyRange,
+    mut limit: ScanLimit,
+) -> Result<Scanned, StoreError> {
+    loop {
+        match scan(store, table, range, limit) {
+            Err(StoreError::Corrupt { .. }) if limit.rows > 1 => limit.rows /= 2,
+            result => return result,
+        }
+    }
 }
 
 /// Returns true if most of the first rows of a range are stubs.

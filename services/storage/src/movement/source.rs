@@ -107,6 +107,12 @@ impl CopySource {
     /// Sends a page, and lets the tag's flushes continue.
     pub(crate) fn finish(&self, shards: &Shards, page: ReadPage) {
         let ReadPage { tag, version, result, reply, hold } = page;
+
+        // The director then starts a replica check, which repairs the value or names its key.
+        if let Some(error) = result.as_ref().err().and_then(Refusal::damage) {
+            *self.env.store.failed_read() = Some(error.clone());
+        }
+
         // Flushes were held back, but the shard may have been deleted, or have begun a new copy itself.
         let check = |record| {
             let is_unchanged = shards.get(tag).zip(hold).is_some_and(|(shard, hold)| {
