@@ -6,6 +6,7 @@ use std::fmt;
 use plinth_types::{Epoch, Key, KeyRange, ServiceRef, StoreId, Tag, Version};
 use serde::{Deserialize, Serialize};
 
+use crate::commit_proxy::Peer;
 pub use crate::shortcomings::DamageKind;
 use crate::shortcomings::Shortcoming;
 use crate::{Endpoint, Nothing};
@@ -14,6 +15,8 @@ use crate::{Endpoint, Nothing};
 pub const CHECKSUM_ROWS: u32 = 16_384;
 /// The most lost keys that a pass names.
 pub const LOST_KEYS: usize = 32;
+/// The most values that a pass repairs in one replica. A rebuild is quicker for heavier damage.
+pub const REPAIRED_VALUES: u32 = 256;
 
 /// Asks a storage for the checksum of the first rows of a range.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
@@ -75,6 +78,26 @@ pub struct ScrubRequest {
 pub struct ScrubProgress {
     /// True if the pass needs no further step.
     pub is_done: bool,
+}
+
+/// Asks a storage to replace a damaged value with the copy of another member.
+#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RepairRequest {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+    /// The id of the storage's data directory. A storage with another directory refuses it.
+    pub store: StoreId,
+    /// The key that the storage has named in a failed checksum or scrub.
+    pub key: Key,
+    /// The other members of the key's team.
+    pub sources: Vec<Peer>,
+}
+
+/// The result of a repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RepairResponse {
+    /// False if the key has no damage that can be repaired, or if no source has the value.
+    pub is_repaired: bool,
 }
 
 /// Asks a storage how much data it holds.
@@ -150,6 +173,17 @@ pub struct SkippedReplica {
     pub reason: String,
 }
 
+/// A replica whose damaged values were replaced with the copies of other members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct RepairedReplica {
+    /// The storage that holds the replica.
+    pub service: ServiceRef,
+    /// The id of the storage's data directory.
+    pub store: StoreId,
+    /// The number of repaired values.
+    pub values: u32,
+}
+
 /// One pass over all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(remote = "Self")]
@@ -175,6 +209,9 @@ pub struct CheckPass {
     pub unscrubbed: BTreeSet<StoreId>,
     /// Replicas that failed a comparison, or found damage in their other data.
     pub damaged: Vec<ReplicaDamage>,
+    /// Replicas in which the pass has repaired values. They are in `damaged` only if damage remains.
+    #[serde(default)]
+    pub repaired: Vec<RepairedReplica>,
     /// The first keys that no replica can read, at most 32.
     #[serde(default)]
     pub lost_keys: Vec<Key>,
@@ -218,6 +255,8 @@ pub struct CheckSpeed {
 pub const CHECKSUM: Endpoint<ChecksumRequest, Checksum> = Endpoint::post("/v1/row_checksums");
 /// `POST /v1/scrubs` at a storage.
 pub const SCRUB: Endpoint<ScrubRequest, ScrubProgress> = Endpoint::post("/v1/scrubs");
+/// `POST /v1/repairs` at a storage.
+pub const REPAIR: Endpoint<RepairRequest, RepairResponse> = Endpoint::post("/v1/repairs");
 /// `POST /v1/estimates` at a storage.
 pub const ESTIMATE: Endpoint<EstimateRequest, Estimate> = Endpoint::post("/v1/estimates");
 /// `PUT /v1/checkpoint` at a storage, which keeps and returns the newer of this checkpoint and its own.

@@ -80,7 +80,7 @@ impl FileChange<'_> {
 
 impl Batch {
     /// Adds the write of less than 4 GiB to a data file. The offset must lie after every earlier append to that file,
-    /// including those that have failed.
+    /// including those that have failed. To repair damage, an append may also be repeated with the same offset and bytes.
     pub fn append(&mut self, file: u32, offset: u32, bytes: Bytes) -> &mut Self {
         let extent = Extent { file, offset, length: bytes.len() as u32 };
         self.put(FILES, extent.key(), bytes)

@@ -1,7 +1,9 @@
 //! The messages that routes and background tasks send to the driver, and its responses to the tasks.
 
 use plinth_api::Nothing;
-use plinth_api::check::{Checkpoint, DataSize, ScrubProgress, ScrubRequest};
+use plinth_api::check::{
+    Checkpoint, DataSize, RepairRequest, RepairResponse, ScrubProgress, ScrubRequest,
+};
 use plinth_api::log::{Generation, KeepRequest, Kept, PullAnswer};
 use plinth_api::loss::LossReport;
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
@@ -46,6 +48,7 @@ pub(crate) enum Command {
     Status(Reply<Status>),
     Checkpoint(Box<Checkpoint>, Reply<Checkpoint>),
     Scrub(ScrubRequest, Reply<ScrubProgress>),
+    Repair(RepairRequest, Reply<RepairResponse>),
     /// Returns the size of the ranges, or `None` while the sample does not cover them.
     Estimate(Vec<KeyRange>, Reply<Option<DataSize>>),
     EstimateFolders(Box<FolderEstimateRequest>, Reply<RangeUsage>),
@@ -89,6 +92,7 @@ impl Command {
             Command::Status(reply) => refuse(reply, refusal),
             Command::Checkpoint(_, reply) => refuse(reply, refusal),
             Command::Scrub(_, reply) => refuse(reply, refusal),
+            Command::Repair(_, reply) => refuse(reply, refusal),
             Command::Estimate(_, reply) => refuse(reply, refusal),
             Command::EstimateFolders(_, reply) => refuse(reply, refusal),
             Command::Measure(_, reply) => refuse(reply, refusal),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Nothing;
+use plinth_api::check::{ScrubProgress, ScrubRequest};
 use plinth_api::log::Generation;
 use plinth_api::storage::Assignment;
 use plinth_service::{Exit, Reply};
@@ -27,6 +28,7 @@ use crate::missed_epochs;
 use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history};
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
+use crate::repair::Repairer;
 use crate::retention::{HistoryExpiry, adopt_hold};
 use crate::scrub::Scrubber;
 use crate::shards::Shards;
@@ -58,6 +60,7 @@ pub(crate) struct Driver {
     kept_config: KeptConfig,
     statistics: Statistics,
     scrubber: Scrubber,
+    repairer: Repairer,
 }
 
 impl Driver {
@@ -81,6 +84,7 @@ impl Driver {
             reshaper: Reshaper::new(env.clone()),
             statistics: Statistics::new(env.clone()),
             scrubber: Scrubber::new(env.clone()),
+            repairer: Repairer::new(env.clone()),
             env,
         }
     }
@@ -157,6 +161,7 @@ impl Driver {
             read = self.summary_source.read() => self.summary_source.finish(shards, *read)?,
             page = self.statistics.scanned() => self.statistics.finish(page),
             step = self.scrubber.scrubbed() => self.scrubber.finish(shards, *step),
+            repair = self.repairer.finished() => self.repairer.finish(*repair),
             () = timer, if deadline.is_some() => {
                 self.on_timer(Instant::now());
                 self.start_writes()?;
@@ -200,9 +205,9 @@ impl Driver {
             Command::Checkpoint(offered, reply) => {
                 respond(reply, Ok(statistics.exchange_checkpoint(*offered)));
             }
-            Command::Scrub(request, reply) => {
-                let damage = self.ingest.damage().or_else(|| self.file_collector.damage());
-                self.scrubber.start(shards, damage, request, reply);
+            Command::Scrub(request, reply) => self.scrub(request, reply),
+            Command::Repair(request, reply) => {
+                self.repairer.start(shards, self.scrubber.damaged_value(), request, reply);
             }
             Command::Estimate(ranges, reply) => respond(reply, Ok(statistics.estimate(&ranges))),
             Command::EstimateFolders(request, reply) => {
@@ -245,6 +250,12 @@ impl Driver {
             }
         }
         Ok(())
+    }
+
+    fn scrub(&mut self, request: ScrubRequest, reply: Reply<ScrubProgress>) {
+        let in_files = self.file_collector.damage();
+        let unrepaired = in_files.filter(|error| !self.repairer.has_repaired(error));
+        self.scrubber.start(&self.shards, self.ingest.damage().or(unrepaired), request, reply);
     }
 
     /// Takes an assignment at once, unless the epochs that this storage has missed must be checked first.

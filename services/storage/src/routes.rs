@@ -9,7 +9,7 @@ mod plain_reads;
 mod rows;
 
 use axum::extract::State;
-use plinth_api::check::{CHECKPOINT, CHECKSUM, ESTIMATE, SCRUB};
+use plinth_api::check::{CHECKPOINT, CHECKSUM, ESTIMATE, REPAIR, SCRUB};
 use plinth_api::log::{KEEP, KEEP_DELTA, KEPT, KeepDeltaRequest, KeepRequest, Kept};
 use plinth_api::loss::{LOSS_REPORT, LossReport};
 use plinth_api::shards::{MEASURE, MeasureRequest, Measurement, SWEEP, SweepRequest};
@@ -109,6 +109,9 @@ fn routes() -> Routes<Handle> {
         /// Verifies the next part of the data that checksums do not cover, such as the history. Fails with `damaged` if that part
         /// is damaged, or if the storage already knows of damage.
         service: json(SCRUB, check::scrub).fails(FENCED).fails(READ);
+        /// Replaces a key's damaged value with the same row from another member. The value is the current one, or the one in the
+        /// history at which the scrub has stopped.
+        service: json(REPAIR, check::repair).fails(FENCED).fails(READ);
         /// Keeps the newer of this checkpoint and the saved one in memory, and returns it.
         service: json(CHECKPOINT, check::checkpoint).fails(&[ErrorCode::NotReady]);
         /// Returns the size and load of each shard. The first request starts a scan, and shards appear as it passes them.

@@ -23,6 +23,7 @@ use crate::refusal::Refusal;
 use crate::shards::Shards;
 use crate::stream::Stream;
 use crate::tables::{self, META, VALUES};
+use crate::value_files::Reference;
 use crate::value_keys;
 
 /// Each read counts as at least this many bytes.
@@ -107,6 +108,11 @@ impl Scrubber {
         damage.map_or(Ok(()), |damage| Err(damage.into()))
     }
 
+    /// Returns the corrupt value of the history at which the pass has stopped.
+    pub(crate) fn damaged_value(&self) -> Option<&Reference> {
+        self.cursor.as_ref()?.damaged_value()
+    }
+
     pub(crate) async fn scrubbed(&mut self) -> Box<ScrubStep> {
         self.step.next().await
     }
@@ -123,7 +129,11 @@ impl Scrubber {
         };
         match result {
             Err(error) if !is_stale() => {
-                let refusal = Refusal::from(error);
+                // With the key, the director can have the value repaired.
+                let refusal = match cursor.damaged_value() {
+                    Some(value) => Refusal::DamagedKey(value.key.clone(), error),
+                    None => Refusal::from(error),
+                };
                 refusal.mark_if_inconsistent(self.env.context.runtime());
                 refuse(reply, refusal);
             }
@@ -150,6 +160,10 @@ impl Cursor {
             stamps: Some(KeyRange::of_prefix(&Key::from_static(value_keys::STAMPS))),
             segments: archives.iter().flat_map(ArchiveView::scrubs).collect(),
         }
+    }
+
+    fn damaged_value(&self) -> Option<&Reference> {
+        self.segments.last()?.damaged_value()
     }
 
     fn has_read_tables(&self) -> bool {

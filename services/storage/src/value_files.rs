@@ -14,7 +14,7 @@ use bytes::{BufMut as _, Bytes};
 use parking_lot::Mutex;
 use plinth_store::data_files::{Extent, FILES};
 use plinth_store::{Batch, Reader, StoreError};
-use plinth_types::{Row, Value};
+use plinth_types::{Key, Row, Value, Version};
 
 use crate::row;
 
@@ -80,6 +80,11 @@ impl Place {
         record.map(|record| self.verify(key, record)).transpose()
     }
 
+    /// Adds the write that restores the record of a whole row at this place.
+    pub(crate) fn rewrite(self, batch: &mut Batch, key: &[u8], row: &Row) {
+        batch.append(self.file(), self.offset(), encode_record(key, row).into());
+    }
+
     /// Checks the record that was read from this place, and returns the stored form of its row.
     pub(crate) fn verify(self, key: &[u8], mut record: Bytes) -> Result<Bytes, StoreError> {
         match record.split_last_chunk() {
@@ -95,12 +100,37 @@ impl Place {
     }
 }
 
+/// A stub with its key.
+#[derive(Clone, Debug)]
+pub(crate) struct Reference {
+    pub(crate) key: Key,
+    pub(crate) stub: Row,
+    /// A version at which the key had this row, if the stub is from the history.
+    pub(crate) past_version: Option<Version>,
+}
+
+impl Reference {
+    /// Returns true if a row is whole, and has the stub's version, fields and length.
+    pub(crate) fn stands_for(&self, row: &Row) -> bool {
+        let Some(place) = Place::of(&self.stub) else { return false };
+        !row.is_value_omitted()
+            && row.value_bytes() == self.stub.value_bytes()
+            && place.stub(row) == self.stub
+    }
+}
+
 /// Returns a row as other services may see it. A stub loses its place.
 pub(crate) fn without_place(row: Row) -> Row {
     if Place::of(&row).is_none() {
         return row;
     }
     Row { value: Value::default(), omitted_bytes: row.value_bytes() as u32, ..row }
+}
+
+fn encode_record(key: &[u8], row: &Row) -> Vec<u8> {
+    let mut record = row::encode_with_room(row, CHECKSUM_BYTES);
+    record.put_u32(checksum(key, &record));
+    record
 }
 
 fn checksum(key: &[u8], whole: &[u8]) -> u32 {
@@ -165,8 +195,7 @@ impl ValueFiles {
 
     /// Adds the record of a whole row to a batch. The batch must be handed to the store before a census can begin.
     pub(crate) fn append(&self, batch: &mut Batch, age: Age, key: &[u8], row: &Row) -> Place {
-        let mut record = row::encode_with_room(row, CHECKSUM_BYTES);
-        record.put_u32(checksum(key, &record));
+        let record = encode_record(key, row);
 
         let allocation = &mut *self.allocation.lock();
         let unsealed = &mut allocation.unsealed[age as usize];

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use plinth_api::check::{CheckPass, CheckStatus, LOST_KEYS, STATUS};
+use plinth_api::check::{CheckPass, CheckStatus, LOST_KEYS, RepairedReplica, STATUS};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -85,6 +85,10 @@ fn report(pass: &CheckPass) -> String {
     let ms = pass.finished_unix_ms.unwrap_or(0).saturating_sub(pass.started_unix_ms);
     let checked = describe_size(pass.checked.keys, pass.checked.bytes);
     let mut lines = vec![format!("checked {checked} in {:.1} s", ms as f64 / 1e3)];
+    for RepairedReplica { service, values, .. } in &pass.repaired {
+        let noun = if *values == 1 { "value" } else { "values" };
+        lines.push(format!("damaged: {values} {noun} of {service}, repaired from other replicas"));
+    }
     lines.extend(pass.damaged.iter().map(|damage| format!("damaged: {damage}")));
     lines.extend(pass.lost_keys.iter().map(|key| format!("no replica can read the key {key:?}")));
     if pass.lost_keys.len() >= LOST_KEYS {

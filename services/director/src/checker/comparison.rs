@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::passes::includes;
 use super::peer;
+use super::repair::repair;
 use super::vote::{ChunkOutcome, Member, Response, vote};
 use crate::config::{PROBE_LIMIT, RETRY};
 use crate::epoch::context::EpochContext;
@@ -27,17 +28,23 @@ const SKIP_TIME: Duration = Duration::from_secs(30);
 /// Delay before damage is confirmed by a second comparison, which rules out a transient I/O error.
 pub(super) const CONFIRMATION_DELAY: Duration = Duration::from_millis(500);
 const MIN_ROWS: u32 = 16;
+/// After this many chunks without a checksum, a pass gives up the shard at each further one.
+const UNREAD_CHUNKS: usize = 8 * LOST_KEYS;
 
 /// The state carried from one chunk to the next.
 pub(super) struct Comparer {
     /// Rows in a chunk. Shrinks after a failure, because a chunk must be read before its version expires.
     rows: u32,
     skipped_until: BTreeMap<StoreId, Instant>,
+    /// The start time of the latest pass.
+    pass: u64,
+    /// The chunks of that pass for which no member had a checksum.
+    unread_chunks: usize,
 }
 
 impl Default for Comparer {
     fn default() -> Self {
-        Comparer { rows: CHECKSUM_ROWS, skipped_until: BTreeMap::new() }
+        Comparer { rows: CHECKSUM_ROWS, skipped_until: BTreeMap::new(), pass: 0, unread_chunks: 0 }
     }
 }
 
@@ -51,7 +58,12 @@ impl Comparer {
         team: &[Member],
         range: &KeyRange,
     ) -> (ChunkOutcome, Duration) {
-        let started = Instant::now();
+        if self.pass != pass.started_unix_ms {
+            self.pass = pass.started_unix_ms;
+            self.unread_chunks = 0;
+        }
+
+        let mut started = Instant::now();
         let was_skipped = |store| pass.skipped.iter().any(|skipped| skipped.store == store);
         self.skipped_until.retain(|store, until| *until > started && was_skipped(*store));
         let mut suspected: Vec<ReplicaDamage> = pass.damaged.clone();
@@ -59,10 +71,19 @@ impl Comparer {
         loop {
             let (responses, work) = self.collect(ctx, tag, team, range).await;
             let mut outcome = vote(tag, range, team, &responses);
-            // Each lost key costs a step, and a destroyed file may have millions.
-            if pass.lost_keys.len() >= LOST_KEYS && outcome.lost_key.take().is_some() {
+            if outcome.lost_key.is_none() && repair_members(ctx, pass, team, &responses).await {
+                started = Instant::now();
+                continue;
+            }
+
+            // Each damaged key costs a step, and a destroyed file may have millions.
+            let is_unread = !responses.iter().any(|found| matches!(found, Response::Checksum(_)));
+            let has_too_many_lost =
+                pass.lost_keys.len() >= LOST_KEYS && outcome.lost_key.take().is_some();
+            if has_too_many_lost || (is_unread && self.unread_chunks >= UNREAD_CHUNKS) {
                 outcome.next.clone_from(&range.to);
             }
+
             let is_worth_retrying = outcome.skipped.len() == team.len()
                 || outcome.skipped.iter().any(|skipped| !was_skipped(skipped.store));
             if is_worth_retrying && started.elapsed() < PATIENCE {
@@ -77,6 +98,7 @@ impl Comparer {
                     self.skipped_until.entry(skipped.store).or_insert(Instant::now() + SKIP_TIME);
                 }
                 self.rows = (self.rows + self.rows / 2).min(CHECKSUM_ROWS);
+                self.unread_chunks += usize::from(is_unread);
                 return (outcome, work);
             }
         }
@@ -124,6 +146,29 @@ impl Comparer {
         let held = status.tags.into_iter().find(|held| held.tag == tag && held.copying.is_none());
         Ok((peer, held.filter(|_| is_serving).ok_or("the storage has not joined the epoch")?))
     }
+}
+
+/// Has each member repair the key that it has named. Returns true if any has succeeded.
+async fn repair_members(
+    ctx: &EpochContext,
+    pass: &CheckPass,
+    team: &[Member],
+    responses: &[Response],
+) -> bool {
+    let mut is_repaired = false;
+    for (member, response) in team.iter().zip(responses) {
+        let Some(key) = response.damaged_key() else { continue };
+
+        // A member with damage in another key may well have this one.
+        let mut sources = Vec::new();
+        for (source, own) in team.iter().zip(responses) {
+            if !matches!(own, Response::Unavailable(_)) && own.damaged_key() != Some(key) {
+                sources.push(source.clone());
+            }
+        }
+        is_repaired |= repair(ctx, pass, member, key, &sources).await;
+    }
+    is_repaired
 }
 
 async fn checksum(

@@ -1,8 +1,9 @@
 //! The replica check: verifies at run time that the members of each team hold the same data (invariant 10).
 //!
 //! A *pass* walks the key space in chunks. For each chunk, all members of its team compute a checksum at the same
-//! committed version ([`comparison`]), and the results are put to a vote ([`vote`]). The checker only records the
-//! outcome ([`passes`]); [`crate::distributor`] decides whether a damaged replica can be rebuilt.
+//! committed version ([`comparison`]), and the results are put to a vote ([`vote`]). A member that cannot read a
+//! value fetches it from another ([`repair`]). The checker records the damage that remains ([`passes`]), and
+//! [`crate::distributor`] decides whether that replica can be rebuilt.
 //! After the last chunk, each storage verifies the rest of its data by itself ([`scrub`]).
 //!
 //! A background pass is paced to about 1% of one core and can outlast many epochs, so its state is handed from one
@@ -13,6 +14,7 @@ mod comparison;
 pub(crate) mod http;
 mod metrics;
 mod passes;
+mod repair;
 mod scrub;
 mod sizes;
 mod vote;

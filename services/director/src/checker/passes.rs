@@ -2,10 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use plinth_api::check::{CheckPass, CheckStatus, DataSize, ReplicaDamage, SkippedReplica};
+use plinth_api::check::{
+    CheckPass, CheckStatus, DataSize, REPAIRED_VALUES, RepairedReplica, ReplicaDamage,
+    SkippedReplica,
+};
 use plinth_types::StoreId;
 
-use super::vote::ChunkOutcome;
+use super::vote::{ChunkOutcome, Member};
 
 /// Time from the end of a pass to the start of the next background pass.
 const REST_MS: u64 = 5 * 60 * 1_000;
@@ -89,6 +92,24 @@ pub(super) fn record_scrub(
     if let Some(pass) = record_failures(status, of, &damaged, skipped, now_ms) {
         pass.unscrubbed = remaining;
         finish_if_scrubbed(status, now_ms);
+    }
+}
+
+/// Returns true if the pass `of` is still running, and may repair another value of a replica.
+pub(super) fn may_repair(status: &CheckStatus, of: &CheckPass, store: StoreId) -> bool {
+    let Some(pass) = &status.running else { return false };
+    pass.started_unix_ms == of.started_unix_ms
+        && pass.repaired.iter().all(|known| known.store != store || known.values < REPAIRED_VALUES)
+}
+
+/// Counts a repaired value in the running pass.
+pub(super) fn record_repair(status: &mut CheckStatus, member: &Member) {
+    let Some(pass) = &mut status.running else { return };
+    if let Some(known) = pass.repaired.iter_mut().find(|known| known.store == member.store) {
+        known.values += 1;
+    } else {
+        let Member { store, service } = member.clone();
+        pass.repaired.push(RepairedReplica { service, store, values: 1 });
     }
 }
 
@@ -267,6 +288,23 @@ mod tests {
         let skipped = vec![SkippedReplica { service, store, reason: "down".to_owned() }];
         record_scrub(&mut status, &pass, ScrubOutcome { skipped, ..ScrubOutcome::default() }, 0);
         assert_eq!((status.running, status.damaged), (None, vec![damage(0)]));
+    }
+
+    #[test]
+    fn a_pass_repairs_a_limited_number_of_values_in_each_replica() {
+        let mut status = CheckStatus::default();
+        compare(&mut status, true, &[]);
+        let pass = status.running.clone().unwrap();
+        let member = Member { store: StoreId(1), service: service("storage-1@node-1") };
+        for _ in 0..REPAIRED_VALUES {
+            assert!(may_repair(&status, &pass, member.store));
+            record_repair(&mut status, &member);
+        }
+        assert!(!may_repair(&status, &pass, member.store));
+        assert!(may_repair(&status, &pass, StoreId(2)));
+
+        start(&mut status, true, 0);
+        assert!(!may_repair(&status, &pass, StoreId(2)));
     }
 
     #[test]

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plinth_api::ErrorCode;
 use plinth_api::check::{CheckPass, ReplicaDamage, SCRUB, ScrubRequest, SkippedReplica};
-use plinth_types::{StoreId, Tag};
+use plinth_api::{CallError, ErrorCode};
+use plinth_types::{Key, StoreId, Tag};
 use tokio::time::{Instant, sleep};
 
 use super::comparison::{CHECKSUM_TIMEOUT, CONFIRMATION_DELAY, PATIENCE};
 use super::passes::{self, ScrubOutcome};
+use super::repair::repair;
 use super::vote::Member;
 use super::{peer, report};
 use crate::config_commit::CurrentPlan;
@@ -22,8 +23,11 @@ use crate::epoch::plan::Plan;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 enum Response {
-    Progress { is_done: bool },
-    Damaged,
+    Progress {
+        is_done: bool,
+    },
+    /// The storage has damage. It names the key if that is in a value of the history.
+    Damaged(Option<Key>),
     Unavailable(String),
 }
 
@@ -45,7 +49,16 @@ pub(super) async fn step(
         // The pass has already waited for a replica that it has skipped.
         let was_skipped = pass.skipped.iter().any(|it| it.store == member.store);
         let deadline = Instant::now() + if was_skipped { Duration::ZERO } else { PATIENCE };
-        (member, tag, scrub(ctx, member, Some(pass.started_unix_ms), deadline).await)
+        let (mut response, time) = scrub(ctx, member, Some(pass.started_unix_ms), deadline).await;
+
+        // The storage's next step repeats the read that has failed.
+        if let Response::Damaged(Some(key)) = &response
+            && let Some(owner) = plan.recorded.shards.tag_of(key.as_bytes())
+            && repair(ctx, pass, member, key, plan.layout().team(owner)).await
+        {
+            response = Response::Progress { is_done: false };
+        }
+        (member, tag, (response, time))
     });
 
     let (mut outcome, mut work) = (ScrubOutcome::default(), Duration::ZERO);
@@ -54,7 +67,9 @@ pub(super) async fn step(
         work += time;
         match response {
             Response::Progress { is_done } => outcome.remaining.extend((!is_done).then_some(store)),
-            Response::Damaged => outcome.damaged.push(ReplicaDamage::of_store(service, store, tag)),
+            Response::Damaged(_) => {
+                outcome.damaged.push(ReplicaDamage::of_store(service, store, tag));
+            }
             Response::Unavailable(reason) => {
                 outcome.skipped.push(SkippedReplica { service, store, reason });
             }
@@ -75,7 +90,7 @@ pub(super) async fn poll(ctx: &EpochContext, current: &CurrentPlan) {
         let polls = members.into_values().map(|(member, tag)| async move {
             let (response, _) = scrub(ctx, member, None, Instant::now()).await;
             let damage = ReplicaDamage::of_store(member.service.clone(), member.store, tag);
-            matches!(response, Response::Damaged).then_some(damage)
+            matches!(response, Response::Damaged(_)).then_some(damage)
         });
         for damage in join_all(polls).await.into_iter().flatten() {
             if current.borrow().members().contains_key(&damage.store) {
@@ -99,7 +114,7 @@ async fn scrub(
     loop {
         let started = Instant::now();
         match ask(ctx, member, &request).await {
-            Response::Damaged if !is_suspected => is_suspected = true,
+            Response::Damaged(_) if !is_suspected => is_suspected = true,
             Response::Unavailable(_) if Instant::now() < deadline => {}
             response @ Response::Progress { .. } => return (response, started.elapsed()),
             response => return (response, Duration::ZERO),
@@ -116,7 +131,10 @@ async fn ask(ctx: &EpochContext, member: &Member, request: &ScrubRequest) -> Res
         Ok(progress) => Response::Progress { is_done: progress.is_done },
         Err(error) if error.code() == Some(ErrorCode::Damaged) => {
             tracing::warn!(service = %peer.service, %error, "a replica cannot read its data");
-            Response::Damaged
+            match error {
+                CallError::Problem(problem) => Response::Damaged(problem.damaged_key()),
+                _ => Response::Damaged(None),
+            }
         }
         Err(error) => Response::Unavailable(error.to_string()),
     }

@@ -15,6 +15,16 @@ pub(super) enum Response {
     Unavailable(String),
 }
 
+impl Response {
+    /// Returns the key that the replica cannot read.
+    pub(super) fn damaged_key(&self) -> Option<&Key> {
+        match self {
+            Response::Unreadable(key) => key.as_ref(),
+            Response::Checksum(_) | Response::Unavailable(_) => None,
+        }
+    }
+}
+
 /// The result of comparing one chunk.
 #[derive(Debug, Default)]
 pub(super) struct ChunkOutcome {
@@ -42,14 +52,17 @@ pub(super) fn vote(
     let votes = |checksum: &Checksum| checksums.iter().filter(|other| **other == checksum).count();
     let majority = checksums.iter().copied().find(|checksum| votes(checksum) > team.len() / 2);
     // Without a majority, advance only as far as every replica has read. Without any checksum, continue
-    // after a lost key, or else give up the rest of the shard.
+    // after the smallest key that was named, or else give up the rest of the shard.
     let shortest =
         checksums.iter().copied().min_by_key(|checksum| (checksum.next.is_none(), &checksum.next));
     let reference = majority.or(shortest);
     let lost_key = lost_key(responses).filter(|key| range.contains(key.as_bytes()));
     let next = match reference {
         Some(checksum) => checksum.next.clone(),
-        None => lost_key.map(Key::successor),
+        None => {
+            let named = responses.iter().filter_map(Response::damaged_key);
+            named.filter(|key| range.contains(key.as_bytes())).min().map(Key::successor)
+        }
     };
     let mut outcome = ChunkOutcome {
         size: reference.map(|checksum| checksum.size).unwrap_or_default(),
@@ -134,6 +147,14 @@ pub(super) mod tests {
         for replicas in ["11a", "11?", "112", "11!"] {
             assert_eq!(outcome(replicas).lost_key, None, "{replicas}");
         }
+    }
+
+    #[test]
+    fn a_pass_without_a_checksum_continues_after_the_smallest_named_key() {
+        for replicas in ["213", "?1!", "112"] {
+            assert_eq!(outcome(replicas).next, Some("1\0".into()), "{replicas}");
+        }
+        assert_eq!(outcome("!!?").next, None);
     }
 
     #[test]

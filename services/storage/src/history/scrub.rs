@@ -16,7 +16,7 @@ use super::chunk_cache::ChunkCache;
 use super::segment::{ChunkName, Chunks, SegmentKeys, SegmentPart, damaged};
 use super::writer_ranges::WriterRanges;
 use crate::tables::{self, META, SCAN};
-use crate::value_files::Place;
+use crate::value_files::{Place, Reference};
 
 /// One tag's archive as it was when a step began.
 #[derive(Clone)]
@@ -62,6 +62,7 @@ impl ArchiveView {
             verified_changes: 0,
             chunks: BTreeSet::new(),
             entries: None,
+            damaged: None,
         })
     }
 
@@ -71,12 +72,14 @@ impl ArchiveView {
         self.copy.ptr_eq(copy) && self.segments.iter().any(is_same)
     }
 
-    /// Reads the large values that a change refers to, and returns their size.
+    /// Reads the large values that a change refers to, and returns their size. Notes a corrupt
+    /// record in `corrupt`.
     fn read_values(
         &self,
         store: &dyn Reader,
         writer: Tag,
         change: &RowChange,
+        corrupt: &mut Option<Reference>,
     ) -> Result<usize, StoreError> {
         // An inherited segment also has the changes of sibling shards, whose values may have moved away.
         let key = change.key.as_bytes();
@@ -86,12 +89,19 @@ impl ArchiveView {
         }
 
         let mut bytes = 0;
-        for row in change.row.iter().chain(&change.previous).filter(|it| it.is_value_omitted()) {
+        let before = Version(change.version.0 - 1);
+        for (row, version) in [(&change.row, change.version), (&change.previous, before)] {
+            let Some(row) = row.as_ref().filter(|row| row.is_value_omitted()) else { continue };
             let value = match Place::of(row) {
-                Some(place) => place.read(store, key, row)?,
-                None => tables::value_in_table(store, key, row)?,
+                Some(place) => place.read(store, key, row),
+                None => tables::value_in_table(store, key, row),
             };
-            bytes += value.ok_or_else(|| damaged("a large value is missing"))?.len();
+            if matches!(value, Err(StoreError::Corrupt { .. })) {
+                let past_version = Some(version);
+                *corrupt =
+                    Some(Reference { key: change.key.clone(), stub: row.clone(), past_version });
+            }
+            bytes += value?.ok_or_else(|| damaged("a large value is missing"))?.len();
         }
         Ok(bytes)
     }
@@ -112,9 +122,15 @@ pub(crate) struct SegmentScrub {
     chunks: BTreeSet<(Version, u32)>,
     /// The index entries that remain, once the chunks are verified.
     entries: Option<KeyRange>,
+    /// The corrupt value at which the last step has failed.
+    damaged: Option<Reference>,
 }
 
 impl SegmentScrub {
+    pub(crate) fn damaged_value(&self) -> Option<&Reference> {
+        self.damaged.as_ref()
+    }
+
     /// Reads until the bytes of `budget` are spent. Returns true once the segment is verified.
     pub(crate) fn step(
         &mut self,
@@ -124,6 +140,7 @@ impl SegmentScrub {
     ) -> Result<bool, StoreError> {
         let (store, keys) = (&Bulk(store), SegmentKeys::new(self.part.writer, self.part.first));
         self.floor = self.floor.max(archive.floor);
+        self.damaged = None;
         match self.entries.clone() {
             Some(entries) => self.verify_index(store, &keys, &entries, budget),
             None => {
@@ -149,7 +166,9 @@ impl SegmentScrub {
                 if *budget == 0 {
                     return Ok(false);
                 }
-                let bytes = archive.read_values(store, self.part.writer, &change.to_change())?;
+                let change = change.to_change();
+                let bytes =
+                    archive.read_values(store, self.part.writer, &change, &mut self.damaged)?;
                 *budget = budget.saturating_sub(bytes);
                 self.verified_changes += 1;
             }

@@ -1,4 +1,4 @@
-//! The storage's part of the replica check: checksums, scrubs, size estimates, and the director's checkpoint.
+//! The storage's part of the replica check: checksums, scrubs, repairs, size estimates, and the director's checkpoint.
 //!
 //! Rows are fetched from the driver as ordinary reads of small pages, so a check never holds up the driver for long. It
 //! bypasses the cache of rows, which would hide damage to the files.
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use plinth_api::check::{
     CHECKSUM_ROWS, Checkpoint, Checksum, ChecksumRequest, DataSize, Estimate, EstimateRequest,
-    ScrubProgress, ScrubRequest,
+    RepairRequest, RepairResponse, ScrubProgress, ScrubRequest,
 };
 use plinth_api::storage::{RangeContent, RangeRead};
 use plinth_service::{Answer, Failure, Json};
@@ -57,6 +57,11 @@ async fn count(handle: &Handle, base: Query, range: KeyRange) -> Result<u64, Fai
 /// `POST /v1/scrubs`.
 pub(super) async fn scrub(handle: Handle, request: ScrubRequest) -> Answer<ScrubProgress> {
     handle.answer(|reply| Command::Scrub(request, reply)).await
+}
+
+/// `POST /v1/repairs`.
+pub(super) async fn repair(handle: Handle, request: RepairRequest) -> Answer<RepairResponse> {
+    handle.answer(|reply| Command::Repair(request, reply)).await
 }
 
 /// `POST /v1/estimates`.

@@ -1,5 +1,6 @@
 //! Stores that are damaged, or have lost something that was durable.
 
+mod repair;
 mod scrub;
 
 use std::path::Path;

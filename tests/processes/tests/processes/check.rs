@@ -170,15 +170,14 @@ fn a_flipped_bit_that_only_the_history_uses_is_found_and_repaired() -> Outcome {
     }
 
     let cluster = Cluster::start(directory.path())?;
-    eventually("both replicas are dropped", || {
+    eventually("one replica is dropped, and the other has its value back", || {
         // Fails unless the background pass has found the damage first.
         let _ = plinth(&cluster, &["check"]);
         let all: Recoveries = cluster.get_json("/v1/recoveries")?;
-        for node in ["node-2", "node-3"] {
-            let phrase = format!("storage-1@{node} cannot read part of its store");
-            let mut changes = all.recoveries.iter().flat_map(|recovery| &recovery.changes);
-            ensure!(changes.any(|change| change.what.contains(&phrase)), "{node} is not");
-        }
+        let phrase = "storage-1@node-2 cannot read part of its store";
+        let mut changes = all.recoveries.iter().flat_map(|recovery| &recovery.changes);
+        ensure!(changes.any(|change| change.what.contains(phrase)), "node-2 is not dropped");
+        find(&store("node-3"), "data", &large)?;
         Ok(())
     })?;
     eventually("a check of three intact replicas", || {
