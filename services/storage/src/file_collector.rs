@@ -1,5 +1,7 @@
 //! Runs the rounds of the [reclaimer](crate::reclaimer), one at a time, while it has work.
 
+mod defragmentation;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +11,13 @@ use plinth_service::{Exit, Reply};
 use plinth_store::StoreError;
 use tokio::time::Instant;
 
+use self::defragmentation::Defragmentation;
 use crate::background::InFlight;
 use crate::collector::{CHECK_INTERVAL, DAMAGE_PAUSE, reader_delay};
-use crate::command::respond;
+use crate::command::{refuse, respond};
 use crate::env::{Env, disk_failed};
 use crate::reclaimer::{Reclaimer, Round, Space};
+use crate::refusal::Refusal;
 use crate::retention;
 use crate::shards::Shards;
 
@@ -51,10 +55,7 @@ pub(crate) struct FileCollector {
     is_short: bool,
     round: InFlight<Box<FinishedRound>>,
     damage: Option<StoreError>,
-    /// The requests to defragment that the next round begins.
-    requested: Vec<Reply<Nothing>>,
-    /// The requests that wait until no file is overdue.
-    defragmenting: Vec<Reply<Nothing>>,
+    defragmentation: Defragmentation,
 }
 
 /// A round that has finished.
@@ -75,8 +76,7 @@ impl FileCollector {
             is_short: false,
             round: InFlight::new(),
             damage: None,
-            requested: Vec::new(),
-            defragmenting: Vec::new(),
+            defragmentation: Defragmentation::default(),
         }
     }
 
@@ -88,7 +88,7 @@ impl FileCollector {
     /// Has every file with garbage rewritten, and responds once only the history keeps any of them.
     /// The work continues if the caller leaves.
     pub(crate) fn defragment(&mut self, reply: Reply<Nothing>) {
-        self.requested.push(reply);
+        self.defragmentation.request(reply);
         self.schedule();
     }
 
@@ -97,7 +97,7 @@ impl FileCollector {
         if self.due.is_some() || self.reclaimer.is_none() {
             return;
         }
-        if !self.requested.is_empty() || self.env.store.files().written_bytes().is_some() {
+        if self.defragmentation.is_requested() || self.env.store.files().written_bytes().is_some() {
             self.due = Some(Instant::now() + CHECK_INTERVAL);
         }
     }
@@ -113,11 +113,9 @@ impl FileCollector {
         self.due = None;
         self.idle_due = None;
         let Some(mut reclaimer) = self.reclaimer.take() else { return };
-        if !self.requested.is_empty() {
+        if self.defragmentation.begin_pass() {
             reclaimer.defragment();
-            self.defragmenting.append(&mut self.requested);
         }
-        self.defragmenting.retain(|reply| !reply.is_closed());
 
         // One large transaction can exceed the limit of the history for a while. Without an assignment, no limit is known.
         let spare_bytes = retention::spare_bytes(&self.env);
@@ -175,9 +173,14 @@ impl FileCollector {
                     stream.history_mut().expire_early(tag, &expiring, hold);
                 }
 
-                if !has_overdue_files {
-                    for reply in self.defragmenting.drain(..) {
-                        respond(reply, Ok(Nothing {}));
+                // A damaged value keeps its file overdue, which must not block all later passes.
+                let damage = self.damage.as_ref().filter(|_| has_overdue_files);
+                if !has_overdue_files || damage.is_some() {
+                    for reply in self.defragmentation.end_pass() {
+                        match damage {
+                            Some(error) => refuse(reply, Refusal::Store(error.clone())),
+                            None => respond(reply, Ok(Nothing {})),
+                        }
                     }
                 }
 

@@ -1,19 +1,20 @@
 //! Status, MemberList, MoveLeader, Alarm and Defragment. `cluster::etcd_members` defines members, the leader and alarms.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::{join_all, join3};
 use plinth_api::coordinator::{MOVE_LEADER, MoveLeader};
 use plinth_api::storage::DEFRAGMENT;
-use plinth_api::{ErrorCode, Nothing};
+use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Code, DefragmentRequest,
     DefragmentResponse, Member, MemberListRequest, MemberListResponse, MoveLeaderRequest,
     MoveLeaderResponse, Status, StatusRequest, StatusResponse,
 };
-use plinth_service::{Caller, Failure};
-use plinth_types::NodeId;
-use tokio::time::{Instant, sleep, timeout};
+use plinth_service::Caller;
+use plinth_types::{NodeId, ServiceRef};
+use tokio::time::{Instant, sleep};
 
 use super::call::RAFT_TERM;
 use super::call::{Call, Effect};
@@ -28,7 +29,9 @@ use crate::errors::{failed, unfinished_import};
 /// The time limit for reading the revision, if that needs a storage. Status must respond while none does.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time for which Defragment waits if its client has set no deadline.
-const DEFRAGMENT_TIME: Duration = Duration::from_secs(600);
+const DEFRAGMENT_TIME: Duration = Duration::from_hours(1);
+/// Defragment fails this long before its client's deadline, so that the client learns the reason.
+const DEFRAGMENT_MARGIN: Duration = Duration::from_millis(250);
 /// The longest time for which a move of the leadership is attempted.
 const MOVE_TIME: Duration = Duration::from_secs(10);
 /// The time limit of one attempt, which a follower may forward.
@@ -172,34 +175,59 @@ fn bad_transferee(reason: &str) -> Error {
     Status::new(code, format!("{message}: {reason}")).into()
 }
 
-/// Has every running storage rewrite its value files that have garbage. Shortly before the deadline
-/// the call succeeds anyway, because the storages continue, and `etcdctl` allows only 5 s by default.
+/// Has every storage rewrite its value files that have garbage. An operator takes success to mean
+/// that deleted values have left the disks, so the call fails unless every storage has finished.
 pub(super) async fn defragment(
     call: &Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Error> {
+    let began = Instant::now();
     call.admit(Effect::Read).await?.principal().require_root()?;
-    let storages = call.topology().await?.all_storages();
-    let time = call.timeout().map_or(DEFRAGMENT_TIME, |timeout| timeout / 4 * 3);
+    let topology = call.topology().await?;
+    let time = match call.timeout() {
+        Some(timeout) => timeout.saturating_sub(DEFRAGMENT_MARGIN.min(timeout / 4)),
+        None => DEFRAGMENT_TIME,
+    };
+    let time = time.saturating_sub(began.elapsed());
+
+    let teams = &topology.live.recorded.config.layout.storage_teams;
+    let members = teams.iter().flat_map(|team| &team.members);
+    let storages: BTreeSet<ServiceRef> = members.map(|member| member.service.clone()).collect();
 
     let peers = call.context().peers();
-    let endpoint = DEFRAGMENT;
-    let request = Nothing {};
     let mut calls = Vec::new();
-    for storage in &storages {
-        // The outer limit comes first, and tells unfinished work from a failure.
-        calls.push(timeout(time, peers.call(storage, &endpoint, &request, None, 2 * time)));
+    for storage in storages {
+        let listed = topology.live.directory.iter().find(|entry| entry.service == storage);
+        let target = listed.map(|entry| Target::from(&entry.pid));
+        calls.push(async move {
+            let Some(target) = target else { return Some(format!("{storage} is not running")) };
+            let result = peers.call(&target, &DEFRAGMENT, &Nothing {}, None, time).await;
+            result.err().map(|error| describe_unfinished(&storage, &error))
+        });
     }
-    for result in join_all(calls).await {
-        let Ok(Err(error)) = result else { continue };
 
-        // A storage of release 0.5.0 does not know the operation, and is skipped.
-        let failure: Failure = error.into();
-        if failure.0.is_transient() {
-            return Err(failure.into());
-        }
+    let obstacles: Vec<String> = join_all(calls).await.into_iter().flatten().collect();
+    if obstacles.is_empty() {
+        return Ok(DefragmentResponse { header: call.header(0) });
     }
-    Ok(DefragmentResponse { header: call.header(0) })
+
+    // After `Unavailable` or `DeadlineExceeded`, Go's client would try again and lose this text.
+    let message = format!(
+        "plinth: the defragmentation is unfinished: {}. The work continues on the running storages; \
+         repeat the call with a longer timeout (--command-timeout) to wait for it",
+        obstacles.join("; ")
+    );
+    Err(Status::new(Code::FailedPrecondition, message).into())
+}
+
+fn describe_unfinished(storage: &ServiceRef, error: &CallError) -> String {
+    if error.is_late() {
+        format!("{storage} has not finished yet")
+    } else if error.code() == Some(ErrorCode::NotFound) {
+        format!("{storage} must be upgraded first")
+    } else {
+        format!("{storage} has failed ({error})")
+    }
 }
 
 /// Any user may list the alarms. The other actions need the role `root`.
