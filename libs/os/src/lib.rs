@@ -41,7 +41,7 @@
 //! | item | guarantee |
 //! |---|---|
 //! | [`SecretFile`] | Is in no directory on a disk, and ends with this process. Other processes of this user can open its path; other unprivileged users cannot. |
-//! | [`reserve_space`] | The file has the size and reads as zeros. If the file system can reserve space, a full disk fails this call instead of a later write. |
+//! | [`reserve_space`] | The file has the size, and its new part reads as zeros. If the file system can reserve space, a full disk fails this call instead of a later write. |
 //! | [`drop_cached_pages`] | Later reads return what is on the disk, and not pages whose sync has failed. Durability depends on this. |
 //! | [`read_cached`] | Never waits for the disk. May always return false, which only makes reads slower. |
 //! | [`read_ahead`] | May do nothing, which only makes reads slower. |

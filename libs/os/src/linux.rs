@@ -342,7 +342,7 @@ impl SecretFile {
     }
 }
 
-/// Extends an empty file to `size` bytes, and reserves the disk space if the file system supports that.
+/// Extends a shorter file to `size` bytes, and reserves the disk space if the file system supports that.
 ///
 /// # Errors
 /// The disk is full, or the file cannot be written.

@@ -11,6 +11,7 @@ use plinth_store::{DirectoryLock, StoreError};
 /// What this crate puts beside the caller's files begins with this and is not listed.
 const OWN: &str = ".plinth-";
 const LOCK: &str = ".plinth-lock";
+const BALLAST: &str = ".plinth-ballast";
 /// The lock of a store: it may be in a directory that is locked.
 pub(crate) const STORE_LOCK: &str = ".plinth-open";
 
@@ -63,6 +64,30 @@ pub(crate) fn size(directory: &Path) -> u64 {
         Err(_) => 0,
     });
     sizes.sum()
+}
+
+pub(crate) fn ballast(directory: &Path) -> u64 {
+    fs::metadata(directory.join(BALLAST)).map_or(0, |metadata| metadata.len())
+}
+
+/// The file's length is its only state, and any length is valid, so nothing is synced.
+pub(crate) fn set_ballast(directory: &Path, bytes: u64) -> Result<(), StoreError> {
+    let path = directory.join(BALLAST);
+    let resize = || {
+        let file = File::options().create(true).truncate(false).write(true).open(&path)?;
+        let before = file.metadata()?.len();
+        if bytes <= before {
+            return file.set_len(bytes);
+        }
+
+        let result = plinth_os::reserve_space(&file, bytes);
+        if result.is_err() {
+            // A failed allocation may have taken the last free blocks.
+            file.set_len(before)?;
+        }
+        result
+    };
+    resize().map_err(|error| failed(&path, &error))
 }
 
 pub(crate) fn list(directory: &Path) -> Result<Vec<String>, StoreError> {
@@ -179,5 +204,24 @@ pub(crate) fn failed(path: &Path, error: &io::Error) -> StoreError {
     match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StoreError::Full { path },
         _ => StoreError::Io { path, detail: error.to_string() },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_ballast_takes_blocks_until_it_shrinks_and_is_not_listed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        for mib in [1, 3, 2, 0] {
+            set_ballast(path, mib << 20).unwrap();
+            let allocated = 512 * fs::metadata(path.join(BALLAST)).unwrap().blocks();
+            assert_eq!((ballast(path), allocated >> 20), (mib << 20, mib));
+        }
+        assert!(list(path).unwrap().is_empty());
     }
 }
