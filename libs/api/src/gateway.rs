@@ -498,6 +498,9 @@ pub struct ClusterStatus {
     /// The resources and the logs of each node that reports.
     #[serde(default)]
     pub nodes: Vec<crate::resources::NodeFigures>,
+    /// The live data, history and garbage of each storage.
+    #[serde(default)]
+    pub space: crate::space::ClusterSpace,
     /// The status of a coordinator.
     pub coordinator: Option<crate::coordinator::Status>,
     /// The status of the director.

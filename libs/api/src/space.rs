@@ -1,10 +1,12 @@
-//! The space that a prefix and its folders take.
+//! The space that a prefix and its folders take, and the use of the storages' disks.
 
-use plinth_types::{Epoch, Key, KeyRange};
+use std::fmt;
+
+use plinth_types::{Epoch, Key, KeyRange, ServiceRef};
 use serde::{Deserialize, Serialize};
 
-use crate::Endpoint;
 use crate::tuples::TupleKey;
+use crate::{Endpoint, Nothing};
 
 /// The largest number of folders in one response.
 pub const MAX_FOLDERS: usize = 1_000;
@@ -139,6 +141,54 @@ pub struct RangeUsage {
     pub loose_keys: Vec<KeyUsage>,
 }
 
+/// The use of one storage's space, by estimate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct StorageSpace {
+    /// The storage's service.
+    pub service: ServiceRef,
+    /// The bytes of users' current keys and values, before compression.
+    pub live_bytes: u64,
+    /// The further bytes that the history keeps on the disk.
+    pub history_bytes: u64,
+    /// The part of `history_bytes` that a backup, an export or a snapshot needs. The remainder is
+    /// kept by the parameters `history_ms` and `history_bytes`.
+    pub held_bytes: u64,
+    /// The bytes of deleted and replaced large values that nothing needs, and that await removal.
+    pub garbage_bytes: u64,
+}
+
+/// The holder of the oldest history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct HistoryHolder {
+    /// True for a backup, and false for an export or a snapshot.
+    pub is_backup: bool,
+    /// The gateway that serves the export or the snapshot, unless it runs release 0.5.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<ServiceRef>,
+}
+
+impl fmt::Display for HistoryHolder {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.gateway {
+            _ if self.is_backup => formatter.write_str("the backup"),
+            Some(gateway) => write!(formatter, "an export or a snapshot at {gateway}"),
+            None => formatter.write_str("an export or a snapshot"),
+        }
+    }
+}
+
+/// Live data, history and garbage in `/v1/status`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ClusterSpace {
+    /// The storages that have responded. One that has just started is missing.
+    pub storages: Vec<StorageSpace>,
+    /// Absent if no history is held. The responding gateway may learn of a new hold a minute late.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history_holder: Option<HistoryHolder>,
+}
+
+/// `GET /v1/space_usage` at a storage. Release 0.5.0 does not have it.
+pub const STORAGE_SPACE: Endpoint<Nothing, StorageSpace> = Endpoint::get("/v1/space_usage");
 /// The path at a gateway where `GET` returns a [`SpaceUsage`].
 pub const SPACE_PATH: &str = "/v1/space";
 /// `POST /v1/folder_estimates` at a storage.

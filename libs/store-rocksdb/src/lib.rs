@@ -98,6 +98,14 @@ impl Disk for RocksDisk {
         files::size(directory)
     }
 
+    fn ballast(&self, directory: &Path) -> u64 {
+        files::ballast(directory)
+    }
+
+    fn set_ballast(&self, directory: &Path, bytes: u64) -> Result<(), StoreError> {
+        files::set_ballast(directory, bytes)
+    }
+
     fn create_directory(&self, directory: &Path) -> Result<(), StoreError> {
         files::create_directory(directory)
     }

@@ -367,6 +367,21 @@ pub trait Disk: Send + Sync {
         0
     }
 
+    /// Returns the size of a directory's *ballast*: a file that only takes space, so that the space
+    /// can be freed when the disk is full. [`Disk::list`] omits it, and [`Disk::size`] includes it.
+    fn ballast(&self, _directory: &Path) -> u64 {
+        0
+    }
+
+    /// Resizes a directory's ballast. Shrinking needs no free space. After a crash, the ballast may
+    /// have any size between the old and the new one. A disk of unlimited size keeps none.
+    ///
+    /// # Errors
+    /// [`StoreError::Full`] or [`StoreError::Io`].
+    fn set_ballast(&self, _directory: &Path, _bytes: u64) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Makes a directory and those above it, durably.
     ///
     /// # Errors

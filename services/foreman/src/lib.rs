@@ -14,6 +14,7 @@
 //!   directory is removed only once it has read itself, at the coordinators, that the recorded layout
 //!   names it no more; it is renamed first, and deleted an hour later.
 
+mod ballast;
 mod config;
 mod coordinators;
 mod directory;
@@ -70,6 +71,8 @@ async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn S
         Ok(directory) => directory,
         Err(error) => return exit(&error),
     };
+
+    ballast::start(&context, Arc::clone(&disk), config.directory.clone()).await;
 
     // A supervisor should retry after a refusal, because the other nodes may be about to stop.
     let known = match directory.coordinators(&*disk) {

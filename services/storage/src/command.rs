@@ -7,7 +7,7 @@ use plinth_api::check::{
 use plinth_api::log::{Generation, KeepRequest, Kept, PullAnswer};
 use plinth_api::loss::LossReport;
 use plinth_api::shards::{MeasureRequest, Measurement, SweepRequest};
-use plinth_api::space::{FolderEstimateRequest, RangeUsage};
+use plinth_api::space::{FolderEstimateRequest, RangeUsage, StorageSpace};
 use plinth_api::storage::{
     Assignment, ChangesRequest, FilteredChangesRequest, HistoryRequest, HoldRequest, HoldUsage,
     PackedResponse, PageRequest, RangeRowsRequest, RowChanges, RowWatchAnswer, RowWatchRequest,
@@ -55,6 +55,7 @@ pub(crate) enum Command {
     Measure(MeasureRequest, Reply<Measurement>),
     Sweep(SweepRequest, Reply<Nothing>),
     Defragment(Reply<Nothing>),
+    Space(Reply<StorageSpace>),
     Page(PageRequest, Reply<PackedResponse>),
     History(HistoryRequest, Reply<PackedResponse>),
     Backfill(BackfillStep),
@@ -96,6 +97,7 @@ impl Command {
             Command::Estimate(_, reply) => refuse(reply, refusal),
             Command::EstimateFolders(_, reply) => refuse(reply, refusal),
             Command::Measure(_, reply) => refuse(reply, refusal),
+            Command::Space(reply) => refuse(reply, refusal),
             Command::Page(_, reply) | Command::History(_, reply) => refuse(reply, refusal),
             Command::Hold(_, reply) => refuse(reply, refusal),
             Command::Summary(_, reply) => refuse(reply, refusal),

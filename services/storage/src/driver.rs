@@ -220,6 +220,7 @@ impl Driver {
                 self.reshaper.sweep(shards, statistics, &request, reply)
             }
             Command::Defragment(reply) => self.file_collector.defragment(reply),
+            Command::Space(reply) => respond(reply, self.file_collector.space(shards, statistics)),
             Command::Page(request, reply) => self.copy_source.serve(shards, request, reply),
             Command::History(request, reply) => serve_history(&self.env, shards, &request, reply),
             Command::Backfill(step) => {

@@ -1,17 +1,20 @@
 //! Runs the rounds of the [reclaimer](crate::reclaimer), one at a time, while it has work.
 
 mod defragmentation;
+mod space;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Nothing;
 use plinth_api::common::DiskSpace;
+use plinth_api::space::StorageSpace;
 use plinth_service::{Exit, Reply};
 use plinth_store::StoreError;
 use tokio::time::Instant;
 
 use self::defragmentation::Defragmentation;
+use self::space::FileGarbage;
 use crate::background::InFlight;
 use crate::collector::{CHECK_INTERVAL, DAMAGE_PAUSE, reader_delay};
 use crate::command::{refuse, respond};
@@ -20,6 +23,7 @@ use crate::reclaimer::{Reclaimer, Round, Space};
 use crate::refusal::Refusal;
 use crate::retention;
 use crate::shards::Shards;
+use crate::statistics::Statistics;
 
 /// The pause after a round is at least this many times as long as its search of the history, which grows with the shards.
 const PAUSE_FACTOR: u32 = 50;
@@ -56,6 +60,7 @@ pub(crate) struct FileCollector {
     round: InFlight<Box<FinishedRound>>,
     damage: Option<StoreError>,
     defragmentation: Defragmentation,
+    garbage: FileGarbage,
 }
 
 /// A round that has finished.
@@ -77,12 +82,22 @@ impl FileCollector {
             round: InFlight::new(),
             damage: None,
             defragmentation: Defragmentation::default(),
+            garbage: FileGarbage::default(),
         }
     }
 
     /// Returns a current value that the last census has found missing or corrupt.
     pub(crate) fn damage(&self) -> Option<StoreError> {
         self.damage.clone()
+    }
+
+    /// Returns the storage's live data, history and garbage.
+    pub(crate) fn space(
+        &self,
+        shards: &Shards,
+        statistics: &mut Statistics,
+    ) -> Result<StorageSpace, Refusal> {
+        space::measure(&self.env, shards, statistics, self.garbage)
     }
 
     /// Has every file with garbage rewritten, and responds once only the history keeps any of them.
@@ -155,6 +170,7 @@ impl FileCollector {
                 expiring,
                 kept,
                 garbage_bytes,
+                referred_garbage_bytes,
                 has_garbage,
                 has_overdue_files,
                 damage,
@@ -166,6 +182,8 @@ impl FileCollector {
                 }
                 self.damage = damage;
                 self.env.meters.show_file_garbage(garbage_bytes);
+                self.garbage =
+                    FileGarbage { bytes: garbage_bytes, referred_bytes: referred_garbage_bytes };
                 shards.holds_mut().garbage = kept;
                 let hold = shards.holds().current(Instant::now());
                 for stream in shards.streams_mut() {

@@ -94,6 +94,8 @@ pub struct Round {
     pub kept: KeptGarbage,
     /// The bytes of the files that no current row needs, as of the last census.
     pub garbage_bytes: u64,
+    /// The part of `garbage_bytes` in files that the history refers to.
+    pub referred_garbage_bytes: u64,
     /// True if any file has garbage, including those that take appends.
     pub has_garbage: bool,
     /// True while a file is overdue for its rewriting and removal, and no history keeps it.
@@ -244,7 +246,8 @@ impl Reclaimer {
         Ok(Round {
             expiring,
             kept,
-            garbage_bytes: self.census.garbage_bytes(),
+            garbage_bytes: self.census.garbage_where(|_| true),
+            referred_garbage_bytes: self.census.garbage_where(|file| referred.contains_key(&file)),
             has_garbage: !self.deadlines.is_empty(),
             has_overdue_files,
             damage: self.census.damage(),

@@ -57,7 +57,7 @@ pub(crate) fn adopt_hold(env: &Env, shards: &mut Shards, request: HoldRequest) -
     usage
 }
 
-fn hold_usage(env: &Env, shards: &Shards) -> HoldUsage {
+pub(crate) fn hold_usage(env: &Env, shards: &Shards) -> HoldUsage {
     let Some(hold) = hold(shards, spare_bytes(env)) else { return HoldUsage::default() };
     let held_bytes = shards.sharing().map(|it| it.archive().bytes_after(hold.oldest)).sum();
     let history = HoldUsage { held_bytes, limit_bytes: hold.bytes };

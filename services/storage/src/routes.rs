@@ -13,7 +13,9 @@ use plinth_api::check::{CHECKPOINT, CHECKSUM, ESTIMATE, REPAIR, SCRUB};
 use plinth_api::log::{KEEP, KEEP_DELTA, KEPT, KeepDeltaRequest, KeepRequest, Kept};
 use plinth_api::loss::{LOSS_REPORT, LossReport};
 use plinth_api::shards::{MEASURE, MeasureRequest, Measurement, SWEEP, SweepRequest};
-use plinth_api::space::{ESTIMATE_FOLDERS, FolderEstimateRequest, RangeUsage};
+use plinth_api::space::{
+    ESTIMATE_FOLDERS, FolderEstimateRequest, RangeUsage, STORAGE_SPACE, StorageSpace,
+};
 use plinth_api::storage::{
     self, Assignment, ChangesRequest, HoldRequest, HoldUsage, KeyRowsAnswer, KeyRowsRequest,
     RangeRows, RangeRowsRequest, ReadAnswer, ReadRequest, RowChanges, RowWatchAnswer,
@@ -125,7 +127,10 @@ fn routes() -> Routes<Handle> {
         service: json(SWEEP, sweep).fails(FENCED).fails(STORED).fails(&[ErrorCode::NotReady]);
         /// Rewrites every value file that has garbage, and responds once all are removed that the
         /// history does not need. The work continues if the caller leaves.
-        service: json(storage::DEFRAGMENT, defragment).fails(&[ErrorCode::NotReady]);
+        service: json(storage::DEFRAGMENT, defragment)
+            .fails(&[ErrorCode::NotReady, ErrorCode::Damaged]);
+        /// Estimates the storage's live data, history and garbage.
+        service: custom(STORAGE_SPACE, space).fails(&[ErrorCode::NotReady]);
         /// Stores a configuration on disk. One that is older than the stored one is refused.
         service: json(KEEP, keep).fails(FENCED).fails(STORED);
         /// Applies a change to the stored configuration.
@@ -191,6 +196,10 @@ async fn measure(handle: Handle, request: MeasureRequest) -> Answer<Measurement>
 
 async fn sweep(handle: Handle, request: SweepRequest) -> Answer<Nothing> {
     handle.answer(|reply| Command::Sweep(request, reply)).await
+}
+
+async fn space(State(handle): State<Handle>) -> Answer<StorageSpace> {
+    handle.answer(Command::Space).await
 }
 
 async fn defragment(handle: Handle, _: Nothing) -> Answer<Nothing> {

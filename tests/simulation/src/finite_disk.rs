@@ -38,6 +38,7 @@ struct Usage {
     stores: BTreeMap<PathBuf, StoreUsage>,
     /// The bytes of files that do not belong to the cluster.
     other_files: u64,
+    ballasts: BTreeMap<PathBuf, u64>,
 }
 
 #[derive(Default)]
@@ -49,7 +50,7 @@ struct StoreUsage {
 
 impl Usage {
     fn stored(&self) -> u64 {
-        self.stores.values().map(|store| store.bytes).sum()
+        self.stores.values().map(|store| &store.bytes).chain(self.ballasts.values()).sum()
     }
 
     fn free(&self) -> u64 {
@@ -173,14 +174,28 @@ impl Disk for FiniteDisk {
 
     fn remove(&self, path: &Path) -> Result<(), StoreError> {
         self.disk.remove(path)?;
-        self.capacity.lock().stores.retain(|directory, _| !directory.starts_with(path));
+        let mut usage = self.capacity.lock();
+        usage.stores.retain(|directory, _| !directory.starts_with(path));
+        usage.ballasts.retain(|directory, _| !directory.starts_with(path));
         Ok(())
     }
 
     fn size(&self, directory: &Path) -> u64 {
         let usage = self.capacity.lock();
         let below = usage.stores.iter().filter(|(path, _)| path.starts_with(directory));
-        below.map(|(_, store)| store.bytes).sum()
+        below.map(|(_, store)| &store.bytes).chain(usage.ballasts.get(directory)).sum()
+    }
+
+    fn ballast(&self, directory: &Path) -> u64 {
+        self.capacity.lock().ballasts.get(directory).copied().unwrap_or(0)
+    }
+
+    fn set_ballast(&self, directory: &Path, bytes: u64) -> Result<(), StoreError> {
+        let added = bytes.saturating_sub(self.ballast(directory));
+        let mut usage = self.capacity.lock();
+        usage.admit(directory, added as usize)?;
+        usage.ballasts.insert(directory.to_owned(), bytes);
+        Ok(())
     }
 
     fn lock(&self, directory: &Path) -> Result<Box<dyn DirectoryLock>, StoreError> {

@@ -11,6 +11,7 @@ use plinth_api::coordinator::{
 use plinth_api::diagnosis::{Census, Finding, NodeReleases, TRAFFIC, Traffic};
 use plinth_api::director::{LiveLayout, ServiceDisk};
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::space::{ClusterSpace, StorageSpace};
 use plinth_api::standby::{ClusterRole, StandbyState};
 use plinth_runtime::Runtime;
 use plinth_types::ServiceRef;
@@ -21,7 +22,7 @@ use super::document::{self, ask};
 use super::summary;
 use crate::cli::AskArgs;
 use crate::connection::request::{ANSWER, Answer, Sent, exchange, failed, request};
-use crate::output::{columns, duration, listing, note, say, standby_role};
+use crate::output::{columns, duration, listing, note, say, size, standby_role};
 
 /// Prints the cluster's health, its problems and its main figures.
 pub(crate) fn status(args: &AskArgs) -> ExitCode {
@@ -123,6 +124,25 @@ fn versions(nodes: &[NodeReleases]) -> Vec<String> {
     groups.iter().map(|(releases, nodes)| format!("{releases} on {}", nodes.join(", "))).collect()
 }
 
+/// Sums up the storages' live data, history and garbage, and names the holder of the history.
+fn describe_space(space: &ClusterSpace) -> Option<String> {
+    if space.storages.is_empty() {
+        return None;
+    }
+    let total = |figure: fn(&StorageSpace) -> u64| size(space.storages.iter().map(figure).sum());
+
+    let keeper = match &space.history_holder {
+        Some(holder) => format!("{} held by {holder}", total(|storage| storage.held_bytes)),
+        None => "kept for history_ms".to_owned(),
+    };
+    Some(format!(
+        "{} live, {} history ({keeper}), {} garbage",
+        total(|storage| storage.live_bytes),
+        total(|storage| storage.history_bytes),
+        total(|storage| storage.garbage_bytes),
+    ))
+}
+
 /// The cluster's responses.
 struct Seen {
     status: ClusterStatus,
@@ -178,6 +198,9 @@ impl Seen {
             let size = describe_size(data.keys, data.bytes);
             say("data", format!("about {size}{}", checked.unwrap_or_default()));
         }
+        if let Some(space) = describe_space(&self.status.space) {
+            say("all copies", space);
+        }
         if let Some(now) = self.traffic.iter().flat_map(|traffic| &traffic.samples).next() {
             let p99 = now.write_p99_ms;
             let latency = if p99 > 0.0 { format!(", 99% within {p99} ms") } else { String::new() };
@@ -192,7 +215,7 @@ impl Seen {
             say("storage lag", format!("{lag} ms"));
             if let Some(ServiceDisk { service, free_bytes, total_bytes }) = &rate.fullest_disk {
                 let used = 100.0 * (1.0 - *free_bytes as f64 / (*total_bytes).max(1) as f64);
-                let free = crate::output::size(*free_bytes);
+                let free = size(*free_bytes);
                 say("fullest disk", format!("{used:.0}% used on {}; {free} free", service.node));
             }
         }
@@ -302,6 +325,19 @@ mod tests {
         ];
         assert_eq!(lines(&seen), expected);
         assert_eq!(seen.ago(0), "119 min ago");
+    }
+
+    #[test]
+    fn space_is_summed_over_the_storages_and_names_the_holder() {
+        let storage = json!({"service": "storage-1@a", "live_bytes": 100, "history_bytes": 20,
+            "held_bytes": 15, "garbage_bytes": 3});
+        let space = json!({"storages": [storage, storage],
+            "history_holder": {"is_backup": false, "gateway": "gateway-1@b"}});
+        assert_eq!(
+            describe_space(&ClusterSpace::deserialize(&space).unwrap()).unwrap(),
+            "200 B live, 40 B history (30 B held by an export or a snapshot at gateway-1@b), 6 B garbage"
+        );
+        assert_eq!(describe_space(&ClusterSpace::default()), None);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
+use plinth_api::space::HistoryHolder;
 use plinth_client::{ClientError, Database};
 use plinth_service::Context;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location};
@@ -21,7 +22,7 @@ use super::backup::Backup;
 use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, Order, OrderChange, WITHIN};
 use super::flush::flush;
-use super::holds::{FullHold, HoldReporter};
+use super::holds::{FullHold, HoldReporter, HoldSummary};
 use super::long_reads::LongReads;
 use super::restore::standby::{StandbyJob, resume};
 use super::restore::{Restoring, sweep};
@@ -40,7 +41,7 @@ pub struct Agent {
     env: Arc<Env>,
     rows: watch::Receiver<Option<Rows>>,
     wake: Arc<Notify>,
-    full_hold: watch::Receiver<Option<FullHold>>,
+    holds: watch::Receiver<HoldSummary>,
 }
 
 impl Agent {
@@ -98,16 +99,24 @@ impl Agent {
         }
         drop(scope.spawn("sending users to backups", notices::run(Arc::clone(&env), rows.clone())));
 
-        let (sender, full_hold) = watch::channel(None);
-        let reporter = HoldReporter::new(Arc::clone(&env), context.peers().clone(), sender);
+        let (sender, holds) = watch::channel(HoldSummary::default());
+        let gateway = context.service().clone();
+        let reporter =
+            HoldReporter::new(Arc::clone(&env), context.peers().clone(), gateway, sender);
         drop(scope.spawn("holding history", reporter.run(long_reads, rows.clone())));
-        Ok(Agent { env, rows, wake, full_hold })
+        Ok(Agent { env, rows, wake, holds })
     }
 
     /// Returns the storage that is closest to giving up held history, as of the last report. Never waits.
     #[must_use]
     pub fn full_hold(&self) -> Option<FullHold> {
-        self.full_hold.borrow().clone()
+        self.holds.borrow().full.clone()
+    }
+
+    /// Returns the holder of the oldest history, as of the last report. Never waits.
+    #[must_use]
+    pub fn history_holder(&self) -> Option<HistoryHolder> {
+        self.holds.borrow().holder.clone()
     }
 
     /// Returns the status as it was read last, usually within a second. Never waits.

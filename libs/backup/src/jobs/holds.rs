@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::Target;
+use plinth_api::space::HistoryHolder;
 use plinth_api::storage::{HOLD, HoldRequest, HoldUsage};
 use plinth_client::Topology;
 use plinth_service::Peers;
@@ -55,12 +56,22 @@ pub struct FullHold {
     pub is_for_backup: bool,
 }
 
+/// The holds as of a gateway's last report.
+#[derive(Default)]
+pub(super) struct HoldSummary {
+    pub(super) holder: Option<HistoryHolder>,
+    pub(super) full: Option<FullHold>,
+}
+
 /// A gateway's row, in JSON.
 #[derive(Serialize, Deserialize)]
 struct HoldRow {
     oldest: Version,
     /// Random, so that each renewal changes the row.
     update: u64,
+    /// Release 0.5.0 does not write this.
+    #[serde(default)]
+    gateway: Option<ServiceRef>,
 }
 
 /// A gateway's row as it was last read.
@@ -72,7 +83,11 @@ struct SeenRow {
 
 impl SeenRow {
     fn oldest(&self) -> Option<Version> {
-        serde_json::from_slice(self.value.as_bytes()).ok().map(|row: HoldRow| row.oldest)
+        self.parse().map(|row| row.oldest)
+    }
+
+    fn parse(&self) -> Option<HoldRow> {
+        serde_json::from_slice(self.value.as_bytes()).ok()
     }
 }
 
@@ -88,16 +103,18 @@ pub(super) struct HoldReporter {
     env: Arc<Env>,
     peers: Peers,
     seen: BTreeMap<Key, SeenRow>,
-    full_hold: watch::Sender<Option<FullHold>>,
+    gateway: ServiceRef,
+    summary: watch::Sender<HoldSummary>,
 }
 
 impl HoldReporter {
     pub(super) fn new(
         env: Arc<Env>,
         peers: Peers,
-        full_hold: watch::Sender<Option<FullHold>>,
+        gateway: ServiceRef,
+        summary: watch::Sender<HoldSummary>,
     ) -> HoldReporter {
-        HoldReporter { env, peers, seen: BTreeMap::new(), full_hold }
+        HoldReporter { env, peers, seen: BTreeMap::new(), gateway, summary }
     }
 
     pub(super) async fn run(mut self, reads: LongReads, jobs: watch::Receiver<Option<Rows>>) {
@@ -151,7 +168,8 @@ impl HoldReporter {
             let reads = vec![KeyRange::single(&key)];
             let mutation = match own_hold {
                 Some(oldest) => {
-                    let row = HoldRow { oldest, update: runtime.random_u64() };
+                    let gateway = Some(self.gateway.clone());
+                    let row = HoldRow { oldest, update: runtime.random_u64(), gateway };
                     let value = serde_json::to_vec(&row).unwrap_or_default().into();
                     Mutation::Set { key: key.clone(), value }
                 }
@@ -198,11 +216,18 @@ impl HoldReporter {
 
         let full = responses.iter().flatten().filter(|(_, it)| it.held_bytes > it.limit_bytes / 2);
         let fullest = full.min_by_key(|(_, it)| it.limit_bytes.saturating_sub(it.held_bytes));
-        self.full_hold.send_replace(fullest.map(|&(storage, usage)| FullHold {
+        let full = fullest.map(|&(storage, usage)| FullHold {
             storage: storage.clone(),
             usage,
             is_for_backup: oldest == backup,
-        }));
+        });
+        let holder = if backup.is_some() && oldest == backup {
+            Some(HistoryHolder { is_backup: true, gateway: None })
+        } else {
+            let row = self.seen.values().filter_map(SeenRow::parse).min_by_key(|row| row.oldest);
+            row.map(|row| HistoryHolder { is_backup: false, gateway: row.gateway })
+        };
+        self.summary.send_replace(HoldSummary { holder, full });
 
         let spread = PERIOD_PER_STORAGE * responses.len() as u32;
         let period = PERIOD.max(spread).min(self.env.limits.hold_timeout / RENEWALS);

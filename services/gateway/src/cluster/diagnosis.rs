@@ -15,6 +15,7 @@ use plinth_api::director;
 use plinth_api::foreman::{NodeReport, RESTART_WINDOW};
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::shortcomings::{LogLag, Shortcoming, sentences};
+use plinth_api::space::ClusterSpace;
 use plinth_client::Topology;
 use plinth_system_config::{NodeState, RecoveryPhase};
 use plinth_types::{Epoch, NodeId, ServiceRef, StoreId, Tag};
@@ -23,6 +24,7 @@ use super::margin::Margin;
 use super::node_figures::starvation;
 use super::open_gateways::open_gateways;
 use super::remedies::{Inventory, in_order};
+use super::space;
 use super::user_usage::quota_finding;
 use super::wording::{are, list};
 
@@ -65,6 +67,8 @@ pub(crate) struct Observation {
     pub(crate) slow_requests: Option<Finding>,
     /// The number of users that have reached their storage quotas.
     pub(crate) full_users: u32,
+    /// The storages' figures. Empty if they were not fetched.
+    pub(crate) space: ClusterSpace,
     /// True while the whole cluster is being restored, and therefore serves no data.
     pub(crate) is_restoring: bool,
     /// The nodes' reports and drains, for restarts, remedies and notices. None if they were not fetched.
@@ -149,6 +153,10 @@ impl Observation {
     /// Returns true if the cluster refuses requests for data because an import has not finished.
     pub(super) fn is_importing(&self) -> bool {
         self.backups.iter().any(|finding| finding.is(FindingKind::ImportUnfinished))
+    }
+
+    pub(super) fn has_full_disk(&self) -> bool {
+        self.shortcomings().any(is_full_disk)
     }
 
     pub(super) fn lacks_copy(&self) -> bool {
@@ -278,6 +286,7 @@ impl Observation {
             notices,
             releases: Vec::new(),
             nodes: Vec::new(),
+            space: self.space,
             coordinator: self.coordinator,
             director: self.director,
         }
@@ -620,8 +629,8 @@ impl Observation {
 
     fn disks(&self) -> Option<Finding> {
         let full = self.select(is_full_disk);
-        let finding =
-            summarize(FindingKind::DiskFull, &full)?.action("delete keys or add disk space");
+        let finding = summarize(FindingKind::DiskFull, &full)?;
+        let finding = finding.action(space::remedy(&self.space, &full));
 
         // The director tolerates one full node unless it has the only copy.
         let tolerated = usize::from(self.census().is_none_or(|census| census.replication > 1));

@@ -28,6 +28,7 @@ mod remedies;
 mod resource_history;
 mod sightings;
 mod slow_requests;
+mod space;
 mod stall;
 mod standby;
 mod traffic;

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join3};
+use futures::future::{join, join3, join4};
 use plinth_api::coordinator::Nodes;
 use plinth_api::diagnosis::Finding;
 use plinth_api::foreman::NodeReport;
 use plinth_api::gateway::ClusterStatus;
+use plinth_api::space::ClusterSpace;
 use plinth_api::{ErrorCode, Nothing, Target, coordinator, director};
 use plinth_backup::Agent;
 use plinth_service::Context;
@@ -27,7 +28,7 @@ use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
 use super::stall::StallClock;
 use super::traffic::TrafficHistory;
-use super::{backups, format_level, node_figures, slow_requests, standby, version_digits};
+use super::{backups, format_level, node_figures, slow_requests, space, standby, version_digits};
 use crate::access::{Openness, Quotas};
 use crate::activity::Recorder;
 
@@ -64,13 +65,14 @@ impl Observer {
     pub(crate) async fn status(&self) -> ClusterStatus {
         let (mut releases, mut slow_requests, mut figures) = (Vec::new(), None, Vec::new());
         let (mut full_elsewhere, mut public) = (0, BTreeSet::new());
+        let mut space = ClusterSpace::default();
         let nodes = async {
             let nodes = self.nodes().await?;
             let resolved = self.releases.resolve(self.context.peers(), &nodes.nodes);
             let gateways = self.ask_gateways(&nodes.nodes);
             let collected = node_figures::collect(&self.context, &nodes.nodes);
-            (releases, (slow_requests, full_elsewhere, public), figures) =
-                join3(resolved, gateways, collected).await;
+            (releases, (slow_requests, full_elsewhere, public), figures, space) =
+                join4(resolved, gateways, collected, self.survey_space(&nodes.nodes)).await;
             Some(nodes)
         };
         let (seen, nodes) = join(self.ask_services(), nodes).await;
@@ -82,7 +84,8 @@ impl Observer {
         let notice = recorded.and_then(|it| format_level::notice(it, reports, &public));
         let open = recorded.and_then(|it| open_cluster(&it.config, &self.openness));
         let full_users = seen.full_users.max(full_elsewhere);
-        let mut status = Observation { topology, slow_requests, full_users, ..seen }.into_status();
+        let seen = Observation { topology, slow_requests, full_users, space, ..seen };
+        let mut status = seen.into_status();
         status.notices.extend(open);
         status.notices.extend(notice);
         status.notices.extend(version_digits::notice(self.readiness.probed_version()));
@@ -141,7 +144,17 @@ impl Observer {
         let topology = seen.topology.as_deref();
         let slow_requests =
             slow_requests::at_this_gateway(&self.context, &self.recorder, nodes, topology).await;
-        Observation { slow_requests, ..seen }
+
+        // Only the remedy for a full disk needs these figures, and idle storages should sleep.
+        let mut space = ClusterSpace::default();
+        if seen.has_full_disk() {
+            space = self.survey_space(nodes).await;
+        }
+        Observation { slow_requests, space, ..seen }
+    }
+
+    async fn survey_space(&self, nodes: &[NodeReport]) -> ClusterSpace {
+        space::survey(&self.context, nodes, self.backups.history_holder()).await
     }
 
     async fn nodes(&self) -> Option<Nodes> {
@@ -178,6 +191,7 @@ impl Observer {
                 .is_some_and(|it| it.backups().whole_restore().is_some() && standby.is_none()),
             slow_requests: None,
             full_users: self.quotas.count_full(),
+            space: ClusterSpace::default(),
             nodes: None,
             topology: self.readiness.topology(),
         };

@@ -224,8 +224,10 @@ impl Census {
         self.row_bytes + self.live_bytes
     }
 
-    pub(super) fn garbage_bytes(&self) -> u64 {
-        self.sealed.values().map(|usage| usage.garbage_bytes()).sum()
+    /// Returns the garbage in the selected files, including those that take appends.
+    pub(super) fn garbage_where(&self, is_selected: impl Fn(u32) -> bool) -> u64 {
+        let files = self.sealed.iter().chain(&self.unsealed);
+        files.filter(|(file, _)| is_selected(**file)).map(|(_, usage)| usage.garbage_bytes()).sum()
     }
 
     pub(super) fn garbage_in(&self, files: &BTreeSet<u32>) -> u64 {

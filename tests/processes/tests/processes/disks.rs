@@ -356,6 +356,24 @@ fn fill_up(path: &Path) -> Outcome {
     Ok(())
 }
 
+/// Fills a node's disk, expects the node to free its ballast, and takes that space too.
+fn fill_up_beyond_ballast(node: &Path) -> anyhow::Result<[PathBuf; 2]> {
+    let ballast_bytes = || fs::metadata(node.join(".plinth-ballast")).map(|file| file.len());
+    eventually("the node has a ballast", || {
+        ensure!(ballast_bytes()? > 0);
+        Ok(())
+    })?;
+
+    let files = [node.join("other-1"), node.join("other-2")];
+    fill_up(&files[0])?;
+    eventually("the node frees its ballast", || {
+        ensure!(ballast_bytes()? == 0);
+        Ok(())
+    })?;
+    fill_up(&files[1])?;
+    Ok(files)
+}
+
 /// Waits until etcd's port lists exactly these alarms.
 fn expect_alarms(cluster: &Cluster, port: u16, expected: &[&str]) -> Outcome {
     eventually("etcd's alarms are current", || {
@@ -416,8 +434,7 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     // As the processes see it.
     let root = PathBuf::from(format!("/proc/{}/root", cluster.os_pid()));
     let inside = root.join(directory.path().strip_prefix("/")?);
-    let ballast = inside.join("node-3/ballast");
-    fill_up(&ballast)?;
+    let other_files = fill_up_beyond_ballast(&inside.join("node-3"))?;
     let is_director =
         |row: &ProcessRow| row.service == "director-1" && row.node.as_str() == "node-3";
     signal(cluster.process(is_director)?.os_pid, Signal::KILL)?;
@@ -443,7 +460,7 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
     eventually("the cluster's health names the disk", || {
         let health: plinth_api::coordinator::ClusterHealth =
             cluster.get_json("/v1/cluster/health")?;
-        // The node may free some space after the ballast was written, so compare with what the file system has now.
+        // The node may free some space after the disk was filled, so compare with what the file system has now.
         let space = rustix::fs::statvfs(inside.join("node-3"))?;
         let free_mib = (space.f_bavail * space.f_frsize) >> 20;
         let expected = format!("node-3 has {free_mib} MiB left");
@@ -457,7 +474,7 @@ fn a_node_whose_disk_is_full_holds_nobody_up_and_is_used_again() -> Outcome {
         ensure!(directors == 1, "{directors} of them");
         Ok(())
     })?;
-    fs::remove_file(&ballast)?;
+    other_files.iter().try_for_each(fs::remove_file)?;
     eventually("all is well", || {
         let status = cluster.status()?;
         ensure!(status.ready && own_findings(&status).is_empty(), "{:?}", status.problems);

@@ -55,6 +55,7 @@ fn healthy() -> Observation {
         issuers: Vec::new(),
         slow_requests: None,
         full_users: 0,
+        space: plinth_api::space::ClusterSpace::default(),
         backups: Vec::new(),
         is_restoring: false,
         nodes: Some(Nodes { nodes: Vec::new(), ordered: Vec::new() }),
