@@ -190,26 +190,42 @@ impl<'a> RangeView<'a> {
         let work = async move {
             let mut attempts = Attempts::new(&reader.env.followed, deadline);
             let mut time_limit = PEER;
+            let mut wanted = read.range.clone();
             loop {
                 let (topology, left) = attempts.next().await?;
-                let mut shards = topology.live.recorded.shards.within(&read.range);
-                let Some((shard, tag)) = (if read.reverse { shards.last() } else { shards.next() })
-                else {
+                let first = {
+                    let mut shards = topology.live.recorded.shards.within(&wanted);
+                    if read.reverse { shards.last() } else { shards.next() }
+                };
+                let Some((shard, tag)) = first else {
                     return Err(ClientError::NoStorage { key: read.range.from.clone(), version });
                 };
                 let (epoch, part) = (topology.epoch(), RangeRead { range: shard, ..read });
                 let request =
                     RangeRowsRequest { epoch, version, read: part, limit_bytes, content, is_past };
 
+                if is_past {
+                    check_origin(&topology, version)?;
+                }
                 let limit = left.min(time_limit);
+                let ask = |storage| self.ask(storage, &request, limit);
+                let replicas = &reader.replicas;
+                let result =
+                    replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask).await;
+
+                // The replicas may have damage at different keys.
+                if let Err(errors) = &result
+                    && let Some(part) = damage::smaller_part(&request.read, errors)
+                {
+                    wanted = part;
+                    attempts.progressed();
+                    continue;
+                }
+
                 let attempt = if is_past {
-                    self.ask_history(&topology, tag, &request, limit).await?
+                    self.past_attempt(&topology, tag, result)?
                 } else {
-                    let ask = |storage| self.ask(storage, &request, limit);
-                    let replicas = &reader.replicas;
-                    let race =
-                        replicas.race(&topology, tag, Preference::Fastest, ReadSize::Large, ask);
-                    recent_attempt(&topology, tag, race.await)?
+                    recent_attempt(&topology, tag, result)?
                 };
                 match attempt {
                     Attempt::Done(part) => {
@@ -228,19 +244,16 @@ impl<'a> RangeView<'a> {
         work.boxed()
     }
 
-    /// Replicas keep different amounts of history, so each is asked before the version counts as gone.
-    async fn ask_history(
+    /// Interprets the result of a read of the history. Replicas keep different amounts of it, so
+    /// the version is gone only if each says so.
+    fn past_attempt(
         self,
         topology: &Topology,
         tag: Tag,
-        request: &RangeRowsRequest,
-        limit: Duration,
+        result: Result<RangeRows, Vec<CallError>>,
     ) -> Result<Attempt<RangeRows>, ClientError> {
-        check_origin(topology, self.version)?;
         let replicas = &self.reader.replicas;
-        let ask = |storage| self.ask(storage, request, limit);
-        let race = replicas.race(topology, tag, Preference::Fastest, ReadSize::Large, ask);
-        let errors = match race.await {
+        let errors = match result {
             Ok(part) => return Ok(Attempt::Done(part)),
             Err(errors) => errors,
         };

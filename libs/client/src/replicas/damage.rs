@@ -1,15 +1,42 @@
-//! Decides whether a read has failed because no replica has a good copy.
+//! Reads around damaged keys, and decides whether a read has failed because no replica has a good
+//! copy.
 //!
-//! That takes a refusal from every member of the team, since one that is down or slow may have the
-//! data. The members must also name the same key. If one cannot read `a` and another `b`, a list of
-//! both fails at each, but neither key is lost. A refusal counts only if it confirms corruption:
-//! an I/O error has the same code, and so has any failed read of release 0.5.0.
+//! If one replica cannot read `b` and the other `d`, a list of `a` to `e` fails at both, but no key
+//! is lost. The second replica serves the keys before `d`, and the first one the rest.
+//!
+//! Data is lost only if every member of the team refuses it, since one that is down or slow may
+//! have it. The members must also name the same key. A refusal counts only if it confirms
+//! corruption: an I/O error has the same code, and so has any failed read of release 0.5.0.
 
+use plinth_api::storage::RangeRead;
 use plinth_api::{CallError, ErrorCode, Problem};
-use plinth_types::Tag;
+use plinth_types::{KeyRange, Tag};
 
 use crate::error::ClientError;
 use crate::topology::Topology;
+
+/// Returns a smaller first part of a read that the replicas have refused, if they name a key in it.
+///
+/// The part ends before the farthest named key, so the replica that has named it can serve the
+/// part. If no keys precede it, the part is that key alone. A storage reads ahead, so only a refusal
+/// of that one key shows that the reader needs lost data.
+pub(crate) fn smaller_part(read: &RangeRead, errors: &[CallError]) -> Option<KeyRange> {
+    let range = &read.range;
+    let named = errors.iter().filter_map(|error| {
+        let CallError::Problem(problem) = error else { return None };
+        problem.damaged_key()
+    });
+    let named = named.filter(|key| range.contains(key.as_bytes()));
+    let key = if read.reverse { named.min()? } else { named.max()? };
+
+    let before = if read.reverse {
+        KeyRange { from: key.successor(), to: range.to.clone() }
+    } else {
+        KeyRange::new(range.from.clone(), key.clone())
+    };
+    let part = if before.is_empty() { KeyRange::single(&key) } else { before };
+    (part != *range).then_some(part)
+}
 
 /// Fails if the errors of a shard's replicas show that repeating the read cannot help.
 pub(crate) fn check(
@@ -43,7 +70,7 @@ fn loss(tag: Tag, members: usize, errors: &[CallError]) -> Option<Problem> {
             let detail = format!(
                 "the key {key:?} is damaged on every replica; write or delete it, or restore it from a backup"
             );
-            Problem::new(ErrorCode::Damaged, detail).with("key", key)
+            Problem::new(ErrorCode::Damaged, detail).with("key", key).with_corruption(Some(key))
         }
         None => {
             let detail = format!(

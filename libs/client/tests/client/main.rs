@@ -3,6 +3,7 @@
 
 mod cached_versions;
 mod connection;
+mod damage;
 mod database;
 mod exactly_once;
 mod memory;

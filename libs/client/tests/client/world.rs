@@ -13,8 +13,8 @@ use plinth_api::coordinator::{
 use plinth_api::director::{LiveLayout, Placed};
 use plinth_api::layout_updates::{ConfigUpdate, LayoutChange, LayoutUpdate, LayoutUpdateQuery};
 use plinth_api::storage::{
-    KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, RangeContent, RangeRows, RangeRowsRequest,
-    ReadAnswer, ReadRequest, RowWatchAnswer, RowWatchRequest,
+    KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, RangeContent, RangeRead, RangeRows,
+    RangeRowsRequest, ReadAnswer, ReadRequest, RowWatchAnswer, RowWatchRequest,
 };
 use plinth_api::{ErrorCode, Problem, Target};
 use plinth_client::Database;
@@ -27,7 +27,7 @@ use plinth_system_config::{
     StorageMember, StorageTeam, SystemConfig,
 };
 use plinth_types::{
-    ClusterId, ConfigVersion, Epoch, GroupId, KeyRange, KeyRow, Pid, Row, ServiceRef, StoreId,
+    ClusterId, ConfigVersion, Epoch, GroupId, Key, KeyRange, KeyRow, Pid, Row, ServiceRef, StoreId,
     Value, Version,
 };
 use utoipa_axum::routes;
@@ -79,6 +79,10 @@ pub(crate) struct Script {
     pub(crate) range_delay: Duration,
     /// No version that a batch asks for has arrived.
     pub(crate) batches_are_early: bool,
+    /// The keys of ranges, in order. If there are none, ranges are read from `memory`.
+    pub(crate) listed: Vec<Key>,
+    /// The keys that this storage cannot read.
+    pub(crate) damaged: Vec<Key>,
     /// A whole cluster's data, where there is to be some.
     pub(crate) memory: Option<FakeStore>,
 }
@@ -257,12 +261,39 @@ async fn key_rows(
     Ok(Json(KeyRowsAnswer { reads }))
 }
 
+fn corrupt(key: &Key) -> Failure {
+    Problem::new(ErrorCode::Damaged, "played").with_corruption(Some(key)).into()
+}
+
+/// Reads the `listed` keys. Like a storage that reads ahead, it meets damage beyond the limit.
+fn list(script: &Script, part: &RangeRead) -> Answer<RangeRows> {
+    let mut keys = script.listed.clone();
+    keys.retain(|key| part.range.contains(key.as_bytes()));
+    if part.reverse {
+        keys.reverse();
+    }
+    if let Some(key) = keys.iter().find(|key| script.damaged.contains(key)) {
+        return Err(corrupt(key));
+    }
+
+    let unread = keys.split_off(keys.len().min(part.limit as usize));
+    let last = keys.last().filter(|_| !unread.is_empty());
+    let rest = last.and_then(|last| part.range.after(last, part.reverse));
+    let count = keys.len() as u64;
+    let rows = keys.into_iter().map(|key| KeyRow { key, row: Row::new("v".into(), None) });
+    Ok(Json(RangeRows { rows: rows.collect(), count, rest }))
+}
+
 #[utoipa::path(post, path = "/v1/range_rows", responses((status = 200)))]
 async fn range_rows(
     State(played): State<Played>,
     Json(request): Json<RangeRowsRequest>,
 ) -> Answer<RangeRows> {
     let RangeRowsRequest { epoch, version, read: part, content, .. } = request;
+    if played.script(|script| !script.listed.is_empty()) {
+        return played.script(|script| list(script, &part));
+    }
+
     let ranges = vec![part.clone()];
     let request = ReadRequest { epoch, version, newest: false, keys: vec![], ranges };
     let answer = read(State(played), Json(request)).await?.0.ranges.remove(0);
