@@ -10,7 +10,7 @@
 
 use plinth_api::storage::RangeRead;
 use plinth_api::{CallError, ErrorCode, Problem};
-use plinth_types::{KeyRange, Tag};
+use plinth_types::{KeyRange, Tag, Version};
 
 use crate::error::ClientError;
 use crate::topology::Topology;
@@ -48,6 +48,27 @@ pub(crate) fn check(
         Some(problem) => Err(ClientError::Refused(Box::new(problem))),
         None => Ok(()),
     }
+}
+
+/// Fails if damage keeps every member of a shard's team from sending the changes after a version.
+/// `corrupt` members have found damage, and `expired` ones no longer have the changes.
+pub(crate) fn check_history(
+    topology: &Topology,
+    tag: Tag,
+    after: Version,
+    corrupt: usize,
+    expired: usize,
+) -> Result<(), ClientError> {
+    if corrupt == 0 || corrupt + expired < topology.live.config.layout.team(tag).len() {
+        return Ok(());
+    }
+
+    let detail = format!(
+        "the history of shard {tag} after version {after} is damaged on every replica that has it: \
+         read the keys again, and watch from there"
+    );
+    let problem = Problem::new(ErrorCode::Damaged, detail).with("shard", tag);
+    Err(ClientError::Refused(Box::new(problem)))
 }
 
 fn loss(tag: Tag, members: usize, errors: &[CallError]) -> Option<Problem> {

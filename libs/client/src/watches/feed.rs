@@ -34,7 +34,7 @@ use crate::env::Env;
 use crate::error::ClientError;
 use crate::faults;
 use crate::origin::check_origin;
-use crate::replicas::{Preference, Replicas, no_storage};
+use crate::replicas::{Preference, Replicas, damage, no_storage};
 use crate::topology::Topology;
 use crate::versions::ReadVersions;
 
@@ -333,6 +333,7 @@ impl Poll<'_> {
         let mut unasked = feed.replicas.ranked(self.topology, tag, Preference::Fastest).into_iter();
         let mut in_flight = FuturesUnordered::new();
         let (mut refusals, mut failure, mut furthest) = (Vec::new(), None, None);
+        let mut corrupt = 0;
         loop {
             // A late request stays in flight, because a large transaction takes equally long at every replica.
             let next = unasked.next();
@@ -375,6 +376,10 @@ impl Poll<'_> {
                 Err(CallError::Problem(problem)) if problem.code == ErrorCode::HistoryGone => {
                     refusals.push(*problem)
                 }
+                Err(CallError::Problem(problem)) if problem.is_corruption() => {
+                    corrupt += 1;
+                    failure = Some(problem.to_string());
+                }
                 Err(error) => {
                     feed.env.followed.doubt();
                     feed.replicas.record_error(replica, tag, &error);
@@ -387,6 +392,7 @@ impl Poll<'_> {
         if let Some(version) = furthest.filter(|version| *version > self.after) {
             return Ok(Attempt::Done(RowChanges { version, ..RowChanges::default() }));
         }
+        damage::check_history(self.topology, tag, self.after, corrupt, refusals.len())?;
         if failure.is_some() || refusals.is_empty() {
             let stalled = furthest.map(|_| {
                 format!(

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::Target;
 use plinth_api::storage::{RowWatchAnswer, RowWatchRequest, WATCH_ROW};
+use plinth_api::{CallError, ErrorCode, Target};
 use plinth_types::{Key, Pid, Tag, Version};
 use tokio::time::{Instant, sleep_until};
 
-use crate::attempts::{Attempt, Attempts, Deadline, retry_read};
+use crate::attempts::{Attempts, Deadline, retry_read};
 use crate::env::Env;
 use crate::error::ClientError;
 use crate::reads::Reads;
@@ -120,11 +120,29 @@ impl KeyWatcher {
                 }
                 Err(error) => {
                     failures += 1;
-                    if let Attempt::Again(why) = retry_read::<()>(error)? {
-                        attempts.failed(why);
-                    }
+                    attempts.failed(Box::pin(self.reason_to_retry(key, error, deadline)).await?);
                 }
             }
+        }
+    }
+
+    /// Describes a replica's error, or fails if no other replica would do better.
+    async fn reason_to_retry(
+        &self,
+        key: &Key,
+        error: CallError,
+        deadline: Deadline,
+    ) -> Result<String, ClientError> {
+        let reason = error.to_string();
+        if error.code() != Some(ErrorCode::Damaged) {
+            return retry_read::<()>(error).map(|_| reason);
+        }
+
+        // A read asks every replica, and is refused if none has a good copy.
+        let deadline = Deadline::after(deadline.left().min(CHECK_INTERVAL));
+        match self.reads.fresh.strict(key, u32::MAX, deadline).await {
+            Err(lost @ ClientError::Refused(_)) => Err(lost),
+            _ => Ok(reason),
         }
     }
 

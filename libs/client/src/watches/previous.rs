@@ -50,12 +50,16 @@ async fn read_transaction(
             RowOptions { limit, limit_bytes: PAGE_BYTES, value_limit, ..RowOptions::default() };
         let page =
             match database.rows_as_of(&range, part[0].version.minus(1), options, within).await {
-                // A large deletion may have ended the history only of other keys between these.
+                // A large deletion or damage may concern only other keys between these.
                 Err(ClientError::Refused(problem))
-                    if problem.code == ErrorCode::HistoryGone && part.len() > 1 =>
+                    if matches!(problem.code, ErrorCode::HistoryGone | ErrorCode::Damaged)
+                        && part.len() > 1 =>
                 {
                     span = part.len() / 2;
                     continue;
+                }
+                Err(ClientError::Refused(problem)) if problem.code == ErrorCode::Damaged => {
+                    return Err(lost_previous(*problem, part[0]));
                 }
                 page => page?,
             };
@@ -75,6 +79,16 @@ async fn read_transaction(
         span = changes.len().min(2 * span);
     }
     Ok(())
+}
+
+/// Rewrites the refusal of a change's previous row, which writing the key again cannot mend.
+fn lost_previous(problem: Problem, change: &RowChange) -> ClientError {
+    let RowChange { key, version, .. } = change;
+    let detail = format!(
+        "the value of {key:?} before version {version} is damaged on every replica: watch without \
+         previous values, or from a later version"
+    );
+    ClientError::Refused(Box::new(Problem { detail, ..problem }.with("key", key)))
 }
 
 /// Returns the first versions of some net changes, with a change for each key and all previous values.

@@ -1,7 +1,10 @@
 //! Reads and watches on two replicas that have damage.
 
+use std::time::Duration;
+
+use plinth_api::storage::RowChange;
 use plinth_api::{ErrorCode, Problem};
-use plinth_client::{ClientError, RowOptions};
+use plinth_client::{ClientError, RowOptions, RowRead};
 use plinth_types::{Epoch, Key, KeyRange, Version};
 
 use crate::world::{WITHIN, World};
@@ -66,4 +69,46 @@ async fn a_lost_key_fails_only_the_pages_that_reach_it() {
 
     assert_eq!(read(4).await.unwrap().rows.len(), 4);
     assert_eq!(damage_of(read(5).await.unwrap_err()).damaged_key(), Some(Key::from("e")));
+}
+
+#[tokio::test]
+async fn a_watch_fails_only_if_every_replica_has_damage() {
+    let ranges = [KeyRange::user_keys()];
+    let key = Key::from("a");
+    let seen = RowRead { version: Version(400), row: None };
+    for (first, second) in [("a", ""), ("", "a"), ("a", "a")] {
+        let world = damaged(first, second).await;
+        let changes =
+            world.database.row_changes(&ranges, seen.version, Duration::ZERO, WITHIN).await;
+        let row = world.database.watch_row(&key, &seen, u32::MAX, WITHIN).await;
+
+        if first == second {
+            assert!(damage_of(changes.unwrap_err()).detail.contains("history"));
+            assert_eq!(damage_of(row.unwrap_err()).facts["key"], "a");
+        } else {
+            assert_eq!(changes.unwrap().version, LATEST);
+            assert!(row.unwrap().unwrap().row.is_some());
+        }
+    }
+}
+
+#[tokio::test]
+async fn previous_values_are_read_around_a_lost_key() {
+    let world = damaged("b", "b").await;
+    let removal = |key| RowChange {
+        version: LATEST,
+        key,
+        row: None,
+        previous: None,
+        is_previous_lost: true,
+        to: None,
+    };
+
+    let mut changes: Vec<RowChange> = keys("ac").into_iter().map(removal).collect();
+    world.database.read_previous(&mut changes, u32::MAX, WITHIN).await.unwrap();
+    assert!(changes.iter().all(|change| change.previous.is_some()));
+
+    let mut changes: Vec<RowChange> = keys("abc").into_iter().map(removal).collect();
+    let error = world.database.read_previous(&mut changes, u32::MAX, WITHIN).await.unwrap_err();
+    assert!(damage_of(error).detail.contains("\"b\" before version"));
 }

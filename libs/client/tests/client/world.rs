@@ -13,8 +13,9 @@ use plinth_api::coordinator::{
 use plinth_api::director::{LiveLayout, Placed};
 use plinth_api::layout_updates::{ConfigUpdate, LayoutChange, LayoutUpdate, LayoutUpdateQuery};
 use plinth_api::storage::{
-    KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, RangeContent, RangeRead, RangeRows,
-    RangeRowsRequest, ReadAnswer, ReadRequest, RowWatchAnswer, RowWatchRequest,
+    ChangesRequest, KeyRows, KeyRowsAnswer, KeyRowsRead, KeyRowsRequest, RangeContent, RangeRead,
+    RangeRows, RangeRowsRequest, ReadAnswer, ReadRequest, RowChanges, RowWatchAnswer,
+    RowWatchRequest,
 };
 use plinth_api::{ErrorCode, Problem, Target};
 use plinth_client::Database;
@@ -81,7 +82,7 @@ pub(crate) struct Script {
     pub(crate) batches_are_early: bool,
     /// The keys of ranges, in order. If there are none, ranges are read from `memory`.
     pub(crate) listed: Vec<Key>,
-    /// The keys that this storage cannot read.
+    /// The keys that this storage cannot read. If there are any, it cannot read changes either.
     pub(crate) damaged: Vec<Key>,
     /// A whole cluster's data, where there is to be some.
     pub(crate) memory: Option<FakeStore>,
@@ -199,6 +200,10 @@ async fn read(
     Json(request): Json<ReadRequest>,
 ) -> Answer<ReadAnswer> {
     silence(played.script(|script| script.storage_silent)).await;
+    let damaged = played.script(|script| script.damaged.clone());
+    if let Some(key) = request.keys.iter().find(|key| damaged.contains(key)) {
+        return Err(corrupt(key));
+    }
     if !request.ranges.is_empty() {
         let hold = played.script(|script| {
             script.range_reads += 1;
@@ -320,12 +325,26 @@ async fn watch(
 ) -> Answer<RowWatchAnswer> {
     played.script(|script| script.watched_epochs.push(request.epoch));
     silence(played.script(|script| script.storage_silent || script.watches_silent)).await;
+    if played.script(|script| script.damaged.contains(&request.key)) {
+        return Err(corrupt(&request.key));
+    }
     let row = (request.key.as_bytes() != b"none").then(|| Row::new("v".into(), None));
     let answer = request.answer(row, request.from.plus(1));
     if !answer.changed {
         tokio::time::sleep(Duration::from_millis(request.wait_ms.min(20))).await;
     }
     Ok(Json(answer))
+}
+
+#[utoipa::path(post, path = "/v1/row_changes", responses((status = 200)))]
+async fn row_changes(
+    State(played): State<Played>,
+    Json(request): Json<ChangesRequest>,
+) -> Answer<RowChanges> {
+    if played.script(|script| !script.damaged.is_empty()) {
+        return Err(Problem::new(ErrorCode::Damaged, "played").with_corruption(None).into());
+    }
+    Ok(Json(RowChanges { version: request.read_version, ..RowChanges::default() }))
 }
 
 /// Two played processes and a client. The first one is the coordinator.
@@ -380,6 +399,7 @@ async fn play(scope: &Scope, name: &str, secrets: Secrets) -> (Played, Pid) {
         .service(routes!(key_rows))
         .service(routes!(range_rows))
         .service(routes!(watch))
+        .service(routes!(row_changes))
         .with_state(played.clone());
     drop(scope.spawn("played", host.run(routes, std::future::pending())));
     (played, pid)

@@ -206,6 +206,11 @@ impl Writer<'_> {
                     let why = "the cluster no longer had the changes that were not uploaded yet; they exceeded history_hold_bytes or the free disk space, unless a shard was abandoned or `plinth recover` gave up data";
                     return Err(Error::Interrupted(why.to_owned()));
                 }
+                // Only a new snapshot leads past changes that no replica can read.
+                Err(ClientError::Refused(problem)) if problem.code == ErrorCode::Damaged => {
+                    let why = "the changes that were not uploaded yet are damaged on every replica";
+                    return Err(Error::Interrupted(why.to_owned()));
+                }
                 result => result?,
             };
             for change in answer.changes.into_iter().map(entry) {

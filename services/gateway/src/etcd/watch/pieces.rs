@@ -7,6 +7,7 @@
 use std::sync::LazyLock;
 
 use bytes::{BufMut as _, Bytes};
+use plinth_api::ErrorCode;
 use plinth_api::storage::RowChange;
 use plinth_etcd::{Encoding, Event, KeyValue, WatchResponse};
 use plinth_types::{Key, LARGE_VALUE_LIMIT, Version};
@@ -109,7 +110,7 @@ fn append(encoding: Encoding, piece: &mut Vec<u8>, events: &[Event], is_last: bo
 /// Replaces the placeholders of some events by their values.
 ///
 /// A failure ends the stream, perhaps within a message. The client resumes before that message, and its watch is then
-/// cancelled if the values have expired.
+/// cancelled if the values have expired. A damaged value would fail again, so its error is final.
 async fn fill(call: &Call, events: &mut [Event]) -> Result<(), Error> {
     let (mut changes, mut lacking) = (Vec::new(), Vec::<&mut KeyValue>::new());
     for event in events {
@@ -132,7 +133,11 @@ async fn fill(call: &Call, events: &mut [Event]) -> Result<(), Error> {
     }
 
     let scoped = patiently(|| call.admit(Effect::Read)).await?;
-    read_values(scoped.database(), &mut changes).await.map_err(|_| cut_off())?;
+    match read_values(scoped.database(), &mut changes).await {
+        Ok(()) => {}
+        Err(failure) if failure.0.code == ErrorCode::Damaged => return Err(failure.into()),
+        Err(_) => return Err(cut_off()),
+    }
     for (previous, change) in lacking.into_iter().zip(changes) {
         match change.previous {
             Some(row) if row.value.0.len() == previous.value.len() => previous.value = row.value.0,

@@ -161,6 +161,11 @@ pub(crate) async fn changes(
                             Some(reservation) => outgoing.attach(text.into(), reservation),
                             None => text.into(),
                         }),
+                        // A client that resumed would meet the damage again.
+                        Err(Failure(problem)) if is_first && problem.code == ErrorCode::Damaged => {
+                            yield Ok(format!("event: problem\ndata: {}\n\n", json(&problem)).into());
+                            return;
+                        }
                         // Break the connection. The client discards the incomplete event and resumes before it.
                         Err(Failure(problem)) => {
                             yield Err(io::Error::other(problem.detail));
