@@ -293,11 +293,14 @@ fn cancel(ask: &AskArgs, path: &str, select: Select) -> Result<(), Refused> {
 }
 
 fn unless_cancelled(job: JobStatus) -> Result<JobStatus, Refused> {
-    if job.state == "cancelled" {
-        Err(Refused::new(FAILURE, "the job was cancelled".to_owned()))
-    } else {
-        Ok(job)
+    if job.state != "cancelled" {
+        return Ok(job);
     }
+    let message = match job.problems.as_slice() {
+        [] => "the job was cancelled".to_owned(),
+        problems => format!("the job was cancelled: {}", problems.join("\n")),
+    };
+    Err(Refused::new(FAILURE, message))
 }
 
 /// Shows a job's progress until it has ended.

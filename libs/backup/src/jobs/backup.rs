@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::claim::{Config, Job, JobKind};
 use super::timeline::TimelineState;
 use super::uptime::Uptime;
+use crate::Error;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -123,6 +124,37 @@ impl Job for Backup {
     fn cancel(&mut self) {
         if let Mode::Once { is_cancelled, .. } = &mut self.mode {
             *is_cancelled = true;
+        }
+    }
+
+    /// A one-off backup gives up on lost data. The continuous one waits until the keys are mended.
+    fn end_if_hopeless(&mut self, error: &Error) {
+        if error.is_lost_data() {
+            self.cancel();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::{ErrorCode, Problem};
+    use plinth_client::ClientError;
+
+    use super::*;
+
+    #[test]
+    fn only_a_one_off_backup_ends_and_only_for_lost_data() {
+        let once = Mode::Once { id: "1".to_owned(), is_cancelled: false };
+        let continuous = Mode::Continuous { since: ConfigVersion(1), retention_ms: 1 };
+        for (mode, code, is_running) in [
+            (&once, ErrorCode::Damaged, false),
+            (&once, ErrorCode::DiskFull, true),
+            (&continuous, ErrorCode::Damaged, true),
+        ] {
+            let location = serde_json::from_str(r#"{"url": "file:///backup"}"#).unwrap();
+            let mut job = Backup::new(mode.clone(), location);
+            job.end_if_hopeless(&ClientError::Refused(Box::new(Problem::new(code, ""))).into());
+            assert_eq!(job.is_running(), is_running, "{mode:?} after {code:?}");
         }
     }
 }

@@ -77,6 +77,9 @@ pub(super) trait Job: Clone + Serialize + DeserializeOwned + Send + Sync + 'stat
 
     /// Makes a running job end.
     fn cancel(&mut self);
+
+    /// Ends the job if no retry can get past this error.
+    fn end_if_hopeless(&mut self, _: &Error) {}
 }
 
 /// A job's row, in JSON.

@@ -67,10 +67,17 @@ fn common<J: Job>(record: &Record<J>, url: &str, ending: &str) -> JobStatus {
 
 fn create(record: Record<Backup>) -> JobStatus {
     let is_cancelled = matches!(record.job.mode, Mode::Once { is_cancelled: true, .. });
-    let common = JobStatus {
+    let mut common = JobStatus {
         encrypted: Some(record.job.location.key_file.is_some()),
         ..common(&record, &record.job.location.url, if is_cancelled { "cancelled" } else { "done" })
     };
+
+    // An operator's cancellation clears the error, so this job has given up by itself. Its state is
+    // not `failed`, which the command of release 0.5.0 would report as a success.
+    if is_cancelled && let Some(error) = common.error.take() {
+        common.problems.push(error.message);
+    }
+
     let Some(timeline) = record.job.timeline else { return common };
     let rows = timeline.last_snapshot.map(|it| it.rows).or(timeline.snapshot.map(|it| it.rows));
     let point = timeline.last_snapshot.map(|it| it.point);

@@ -117,7 +117,7 @@ pub(super) async fn supervise<J: Job>(
         };
         let started = Instant::now();
         if let Some(error) = run(&env, &claim, work).await {
-            tracing::warn!(job = kind.name(), error, "a backup job failed and will be retried");
+            tracing::warn!(job = kind.name(), error, "an attempt at a backup job failed");
             failures.inc();
             pause = if started.elapsed() > LONGEST_PAUSE {
                 POLL / 2
@@ -142,7 +142,7 @@ async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>, work: Work<J>) -> Option<S
         result = work(env, claim) => result,
         Err(error) = claim.heartbeat() => Err(error),
     };
-    let error = match result {
+    let error = match &result {
         Ok(()) => None,
         Err(Error::Superseded) => return None,
         Err(Error::Cluster(error)) if !matches!(error, ClientError::Refused(_)) => return None,
@@ -154,6 +154,12 @@ async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>, work: Work<J>) -> Option<S
     };
     let message = error.as_ref().map(|error| error.message.clone());
     // If this fails, the job is taken over a little later.
-    let _ = claim.commit(Vec::new(), |record| (record.holder, record.error) = (None, error)).await;
+    let release = |record: &mut Record<J>| {
+        (record.holder, record.error) = (None, error);
+        if let Err(failure) = &result {
+            record.job.end_if_hopeless(failure);
+        }
+    };
+    let _ = claim.commit(Vec::new(), release).await;
     message
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
+use plinth_api::{ErrorCode, Problem};
 use plinth_client::ClientError;
 use plinth_system_config::backup::Point;
 use plinth_telemetry::{backup_span, record_error, step_span};
 use plinth_types::{Key, KeyRange, KeyRow};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 
 use super::Writer;
@@ -21,6 +21,8 @@ const POLL: Duration = Duration::from_millis(100);
 const PAUSE_FACTOR: u32 = 4;
 /// A snapshot that was taken over this often is abandoned, or its runs would outgrow the job's row.
 const MOST_RUNS: usize = 1_000;
+/// The maximum number of lost keys that a one-off backup names after the first.
+const NAMED_KEYS: usize = 20;
 
 impl Writer<'_> {
     /// Writes snapshots. Returns only when a one-off backup is complete.
@@ -155,6 +157,11 @@ impl Writer<'_> {
                     sleep(WITHIN).await;
                     continue;
                 }
+                Err(ClientError::Refused(problem))
+                    if problem.code == ErrorCode::Damaged && self.retention_ms().is_none() =>
+                {
+                    return Err(Box::pin(self.name_lost_keys(problem)).await);
+                }
                 result => result?,
             };
             for KeyRow { key, row } in part.rows {
@@ -165,5 +172,46 @@ impl Writer<'_> {
             page.to = part.rest.filter(|rest| !rest.is_empty()).map_or(after, |rest| rest.from);
         }
         Ok(page)
+    }
+
+    /// Adds the next lost keys to the refusal of the first, so that all can be mended at once.
+    async fn name_lost_keys(&self, mut problem: Box<Problem>) -> Error {
+        let mut others = Vec::new();
+        let mut is_complete = false;
+        if let Some(first) = problem.damaged_key() {
+            let search = timeout(WITHIN, self.find_lost_keys(&first, &mut others)).await;
+            is_complete = matches!(search, Ok(Ok(()))) && others.len() < NAMED_KEYS;
+        }
+
+        if !others.is_empty() {
+            problem.detail = format!("{}; also damaged are {others:?}", problem.detail);
+        }
+        if !is_complete && problem.damaged_key().is_some() {
+            problem.detail += "; `plinth check` names any others";
+        }
+        ClientError::Refused(problem).into()
+    }
+
+    /// Collects up to [`NAMED_KEYS`] users' keys after `first` that no replica can read.
+    async fn find_lost_keys(&self, first: &Key, keys: &mut Vec<Key>) -> Result<(), ClientError> {
+        let database = &self.env.database;
+        let mut range = KeyRange { from: first.successor(), ..KeyRange::user_keys() };
+        while !range.is_empty() && keys.len() < NAMED_KEYS {
+            let version = database.read_version(WITHIN).await?;
+            let part = database.scan_rows(&range, version, self.env.limits.scan_rows, WITHIN).await;
+            match part {
+                Ok(part) => {
+                    let Some(rest) = part.rest else { break };
+                    range = rest;
+                }
+                Err(ClientError::Refused(problem)) => {
+                    let key = problem.damaged_key().ok_or(ClientError::Refused(problem))?;
+                    range.from = key.successor();
+                    keys.push(key);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 }
