@@ -160,6 +160,17 @@ pub struct ExportSnapshot {
     /// identifies that user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root_password: Option<String>,
+    /// Leaves out the keys that no replica can read, instead of failing. The response then begins with a line that names
+    /// them in JSON, as `{"skipped_keys":[]}`, and the file follows the line break.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_damaged: bool,
+}
+
+/// The line before a snapshot that was requested with `skip_damaged`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SkippedKeys {
+    /// The keys that the snapshot lacks, in order.
+    pub skipped_keys: Vec<Key>,
 }
 
 /// Begins an epoch whose versions are above this one.

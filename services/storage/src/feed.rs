@@ -27,6 +27,7 @@ use crate::command::{KeyWait, refuse, respond};
 use crate::env::Env;
 use crate::faults;
 use crate::history::resumption::Resumption;
+use crate::read::damage::twice_if_corrupt;
 use crate::refusal::Refusal;
 use crate::row;
 use crate::shards::Shards;
@@ -292,7 +293,9 @@ impl Feed {
             let skipped = skipping.map(|it| env.summarizer.skip(store, &it, request.after));
             let result = match skipped.filter(|version| *version > request.after) {
                 Some(version) => Ok(Some(RowChanges { version, ..RowChanges::default() })),
-                None => plan.changes(store, &request.ranges, through).map(Some),
+                None => {
+                    twice_if_corrupt(|| plan.changes(store, &request.ranges, through)).map(Some)
+                }
             };
             Box::new(ArchivedChanges { request, filter, reply, resumption: None, result })
         }));
@@ -315,7 +318,11 @@ impl Feed {
             };
         self.env.mark("storage.resumes_below_floor");
         self.archive_reads.push(self.env.read_archive(move |store| {
-            let result = if reply.is_closed() { Ok(None) } else { resumption.changes(store) };
+            let result = if reply.is_closed() {
+                Ok(None)
+            } else {
+                twice_if_corrupt(|| resumption.changes(store))
+            };
             Box::new(ArchivedChanges {
                 request,
                 filter,
@@ -371,7 +378,7 @@ impl Feed {
             Err(error) => {
                 let refusal = Refusal::from(error);
                 refusal.mark_if_inconsistent(self.env.context.runtime());
-                refuse(reply, refusal);
+                refuse(reply, refusal.confirmed());
             }
         }
     }

@@ -8,7 +8,7 @@
 //! | `damage` | the rows of a failed read again, to name the damaged key |
 
 mod current;
-mod damage;
+pub(crate) mod damage;
 mod past;
 mod shard_config;
 

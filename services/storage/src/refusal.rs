@@ -173,6 +173,14 @@ impl Refusal {
         }
     }
 
+    /// Marks any corruption as confirmed, for a read that has been made twice.
+    pub(crate) fn confirmed(self) -> Refusal {
+        match self {
+            Refusal::Store(error @ StoreError::Corrupt { .. }) => Refusal::DamagedRange(error),
+            other => other,
+        }
+    }
+
     /// Returns the store's error if this is due to a failed read of the disk, which may pass.
     pub(crate) fn damage(&self) -> Option<&StoreError> {
         match self {

@@ -39,6 +39,9 @@ pub struct ExportArgs {
     /// Add each key's mod_version, create_version and change_count. An import ignores them
     #[arg(long)]
     pub with_fields: bool,
+    /// Leave out the keys that no replica can read, and name them in the summary, instead of failing
+    #[arg(long)]
+    pub skip_damaged: bool,
 }
 
 /// The formats that `plinth export` writes.

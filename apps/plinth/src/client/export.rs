@@ -5,6 +5,7 @@
 
 mod destination;
 mod leases;
+mod listing;
 mod snapshot;
 
 use std::io::{self, IsTerminal as _, Write};
@@ -19,9 +20,10 @@ use serde_json::json;
 
 use self::destination::Destination;
 use self::leases::LeaseSpool;
+use self::listing::{Listing, damaged_key};
 use super::arguments::bytes_of;
 use super::keys::end_of;
-use super::progress::{Progress, Totals};
+use super::progress::{Progress, Totals, counted};
 use super::stop::Stop;
 use crate::cli::{ExportArgs, ExportFormat};
 use crate::connection::request::{GatewayPool, Refused, Sent};
@@ -61,12 +63,34 @@ pub(crate) fn export(args: &ExportArgs) -> Result<(), Stop> {
 /// Writes the keys as records, and returns their summary.
 fn export_records(args: &ExportArgs, prefix: &Key, path: Option<&Path>) -> Result<String, Refused> {
     let pool = GatewayPool::new(&args.common.ask)?;
-    let (totals, version) = run(args, &pool, prefix, path)?;
+    let mut listing = Listing::new(prefix, args.skip_damaged);
+    let (totals, version) = run(args, &pool, prefix, &mut listing, path)?;
 
-    Ok(match args.common.ask.json {
-        true => json!({"keys": totals.keys, "bytes": totals.bytes, "version": version}).to_string(),
-        false => format!("exported {totals} at version {version}"),
-    })
+    let fields = json!({"keys": totals.keys, "bytes": totals.bytes, "version": version});
+    Ok(summary(args, fields, format!("exported {totals} at version {version}"), &listing.skipped))
+}
+
+/// Returns a summary as JSON or as text, with the damaged keys that were left out.
+fn summary(
+    args: &ExportArgs,
+    mut fields: serde_json::Value,
+    text: String,
+    skipped: &[Key],
+) -> String {
+    if args.common.ask.json {
+        if args.skip_damaged {
+            fields["skipped_keys"] = json!(skipped);
+        }
+        return fields.to_string();
+    }
+    if skipped.is_empty() {
+        return text;
+    }
+
+    let count = counted(skipped.len() as u64, "damaged key");
+    let mut lines = vec![text, format!("the export is incomplete, and lacks {count}:")];
+    lines.extend(skipped.iter().map(|key| format!("  {key}")));
+    lines.join("\n")
 }
 
 /// Returns what was exported, and its version.
@@ -74,6 +98,7 @@ fn run(
     args: &ExportArgs,
     pool: &GatewayPool<'_>,
     prefix: &Key,
+    listing: &mut Listing,
     path: Option<&Path>,
 ) -> Result<(Totals, Version), Refused> {
     let name = path.map_or_else(|| "standard output".into(), Path::to_string_lossy);
@@ -96,12 +121,11 @@ fn run(
 
     let mut writer = new_writer(&mut destination, &name, args).map_err(write_failed)?;
     let mut totals = Totals::default();
-    let mut position = Some(range_query(prefix, prefix));
-    while let Some(query) = position {
-        let state = if is_stale { "consistency=stale".to_owned() } else { format!("at={version}") };
-        let path = format!("/v1/keys?{query}&{state}&limit={PAGE_KEYS}");
-        let page = pool.send(&path, &Sent::Nothing).map_err(|error| explain(error, args, totals));
-        let Page { mut items, cursor, version: read_at } = page?.read()?;
+    let state = if is_stale { "consistency=stale".to_owned() } else { format!("at={version}") };
+    while let Some(page) =
+        listing.next_page(pool, &state).map_err(|error| explain(error, args, totals))?
+    {
+        let Page { mut items, version: read_at, .. } = page;
         if is_stale {
             version = read_at;
         }
@@ -118,7 +142,6 @@ fn run(
             totals.count(&record);
         }
         progress.show(None, || format!("exported {totals}"));
-        position = cursor.map(|cursor| format!("cursor={cursor}"));
     }
     writer.finish().and_then(Compressor::finish).map_err(write_failed)?;
     destination.commit(totals.keys).map_err(write_failed)?;
@@ -150,8 +173,13 @@ fn compressor<W: Write>(output: W, name: &str) -> Compressor<W> {
 
 /// Returns the query parameters for the keys with a prefix, starting at `from`.
 fn range_query(prefix: &Key, from: &Key) -> String {
+    between(from, &end_of(prefix))
+}
+
+/// Returns the query parameters for the keys from `from` up to `to`.
+fn between(from: &Key, to: &Key) -> String {
     let encode = |key: &Key| percent_encode(key.as_bytes(), NON_ALPHANUMERIC).to_string();
-    format!("from={}&to={}", encode(from), encode(&end_of(prefix)))
+    format!("from={}&to={}", encode(from), encode(to))
 }
 
 fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
@@ -170,6 +198,14 @@ fn explain(mut error: Refused, args: &ExportArgs, exported: Totals) -> Refused {
              hint: no setting keeps the versions before the deletion of a large range",
             error.message
         );
+    }
+    suggest_skipping(error)
+}
+
+fn suggest_skipping(mut error: Refused) -> Refused {
+    if damaged_key(&error).is_some() {
+        error.message +=
+            "\nhint: --skip-damaged exports the other keys, and names all that it leaves out";
     }
     error
 }

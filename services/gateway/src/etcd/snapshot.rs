@@ -7,6 +7,7 @@
 
 mod accounts;
 mod job;
+mod skipping;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,11 +15,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use plinth_api::ErrorCode;
 use plinth_api::common::DiskSpace;
-use plinth_api::import::{check_tenant_key, check_tenant_roles, neighbours_keys};
+use plinth_api::import::{SkippedKeys, check_tenant_key, check_tenant_roles, neighbours_keys};
 use plinth_client::{Lease, LeaseId, RowPage, StoredClock};
 use plinth_etcd::{Code, KeyValue, SnapshotRequest, SnapshotResponse, Status};
 use plinth_etcd_snapshot::{Accounts, Builder, Encoder, Scratch};
@@ -30,6 +31,7 @@ use tokio::time::sleep;
 
 pub(crate) use self::job::Exporter;
 use self::job::{Job, Requester};
+use self::skipping::IntactRows;
 use super::call::{Call, Effect, Responses};
 use super::convert::{etcd_key_range, etcd_key_value, etcd_revision};
 use super::error::Error;
@@ -46,6 +48,9 @@ const SORT_BYTES: usize = 16 << 20;
 /// The time that a page takes with the fault `gateway.slow_snapshot`.
 const SLOW_PAGE: Duration = Duration::from_secs(15);
 
+/// The maximum size of the names of the damaged keys that one snapshot leaves out.
+const SKIPPED_BYTES: usize = 16 << 20;
+
 const EXPIRED: &str = "plinth: the snapshot's revision left the history before all keys were read; the writes since \
     then exceeded history_hold_bytes or the free disk space, or a large range was deleted; retry";
 
@@ -53,6 +58,22 @@ const EXPIRED: &str = "plinth: the snapshot's revision left the history before a
 struct Part {
     chunk: Vec<u8>,
     remaining_bytes: u64,
+}
+
+/// A snapshot whose keys have all been read.
+struct Prepared {
+    revision: i64,
+    /// The damaged keys that were left out.
+    skipped_keys: Vec<Key>,
+    parts: Responses<Part>,
+}
+
+/// The result of copying the keys.
+struct CopiedKeys {
+    spool: Spool,
+    /// The leases of the keys. Empty if the snapshot is of the whole cluster.
+    leases: BTreeSet<LeaseId>,
+    skipped_keys: Vec<Key>,
 }
 
 pub(super) async fn snapshot(
@@ -67,7 +88,7 @@ pub(super) async fn snapshot(
 
     let gateway = call.server().gateway.clone();
     let job = Job { gateway, requester: Requester::Etcd(call.clone()), prefix: Key::default() };
-    let (revision, parts) = make(job, turn).await?;
+    let Prepared { revision, parts, .. } = make(job, turn).await?;
 
     let respond = move |Part { chunk, remaining_bytes }: Part| SnapshotResponse {
         header: call.header(revision),
@@ -77,7 +98,8 @@ pub(super) async fn snapshot(
     Ok(parts.map_ok(respond).boxed())
 }
 
-/// Makes a snapshot of the keys with a prefix once it has the `turn`, and returns the file's bytes.
+/// Makes a snapshot of the keys with a prefix once it has the `turn`, and returns the file's bytes. If the exporter
+/// skips damaged keys, a line that names them comes first. A header could not, since the head may be sent before they are known.
 pub(crate) async fn export_snapshot(
     gateway: Gateway,
     exporter: Exporter,
@@ -85,9 +107,16 @@ pub(crate) async fn export_snapshot(
     turn: Arc<Mutex<()>>,
 ) -> Result<BoxStream<'static, Result<Vec<u8>, Failure>>, Failure> {
     let turn = turn.lock_owned().await;
+    let skips_damaged = exporter.skips_damaged;
     let job = Job { gateway, requester: Requester::Http(Box::new(exporter)), prefix };
-    let (_, parts) = make(job, turn).await.map_err(http_failure)?;
-    Ok(parts.map_ok(|part: Part| part.chunk).map_err(http_failure).boxed())
+    let Prepared { skipped_keys, parts, .. } = make(job, turn).await.map_err(http_failure)?;
+
+    let chunks = parts.map_ok(|part: Part| part.chunk).map_err(http_failure);
+    if !skips_damaged {
+        return Ok(chunks.boxed());
+    }
+    let line = format!("{}\n", serde_json::json!(SkippedKeys { skipped_keys }));
+    Ok(stream::iter([Ok(line.into_bytes())]).chain(chunks).boxed())
 }
 
 fn http_failure(error: Error) -> Failure {
@@ -103,8 +132,8 @@ fn http_failure(error: Error) -> Failure {
     Failure::new(code, status.message.trim_start_matches("plinth: "))
 }
 
-/// Reads everything, and returns the snapshot's revision with its parts.
-async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<(i64, Responses<Part>), Error> {
+/// Reads everything that the snapshot needs.
+async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<Prepared, Error> {
     // Clients would retry a standby's usual refusal without a word.
     if job.gateway.backups().last_standby_status().is_some() {
         let why = "plinth: this cluster is a standby; take the snapshot at the primary";
@@ -122,7 +151,8 @@ async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<(i64, Responses<Par
     if job.is_whole() {
         spool = Box::pin(copy_leases(&job, version, None, spool)).await?;
     }
-    let (mut spool, leases) = Box::pin(copy_keys(&job, version, spool)).await?;
+    let CopiedKeys { mut spool, leases, skipped_keys } =
+        Box::pin(copy_keys(&job, version, spool)).await?;
     drop(held);
     if !leases.is_empty() {
         spool = Box::pin(copy_leases(&job, version, Some(&leases), spool)).await?;
@@ -145,7 +175,7 @@ async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<(i64, Responses<Par
             }
         }
     });
-    Ok((revision, parts))
+    Ok(Prepared { revision, skipped_keys, parts })
 }
 
 async fn choose_version(job: &Job) -> Result<Version, Error> {
@@ -174,9 +204,9 @@ async fn check_neighbours(job: &Job, version: Version) -> Result<(), Error> {
     for keys in neighbours_keys(&job.prefix) {
         let mut rest = Some(keys);
         while let Some(range) = rest {
-            let page = patiently(|| read_keys(job, &range, version)).await?;
-            for row in &page.rows {
-                check_tenant_key(&job.prefix, &row.key).map_err(|why| refusal(&why))?;
+            let IntactRows { page, skipped } = read_intact_keys(job, &range, version).await?;
+            for key in page.rows.iter().map(|row| &row.key).chain(&skipped) {
+                check_tenant_key(&job.prefix, key).map_err(|why| refusal(&why))?;
             }
             rest = page.rest;
         }
@@ -216,12 +246,7 @@ async fn read_accounts(job: &Job) -> Result<Accounts, Error> {
     Ok(tenant)
 }
 
-/// Also returns the leases of the keys, unless the snapshot is of the whole cluster.
-async fn copy_keys(
-    job: &Job,
-    version: Version,
-    mut spool: Spool,
-) -> Result<(Spool, BTreeSet<LeaseId>), Error> {
+async fn copy_keys(job: &Job, version: Version, mut spool: Spool) -> Result<CopiedKeys, Error> {
     // etcd cannot name the empty key.
     let keys = if job.is_whole() {
         etcd_key_range(b"\0", b"\0")
@@ -230,6 +255,8 @@ async fn copy_keys(
     };
     let mut page = RowPage { rows: Vec::new(), rest: Some(keys) };
     let mut leases = BTreeSet::new();
+    let mut skipped_keys = Vec::new();
+    let mut skipped_bytes = 0;
     loop {
         let RowPage { rows, rest } = page;
         if !job.is_whole() {
@@ -238,10 +265,33 @@ async fn copy_keys(
         let adding = spool.add(move |builder| {
             rows.into_iter().try_for_each(|row| builder.add_key(&key_value(row)))
         });
-        let Some(range) = rest else { return Ok((adding.await?, leases)) };
+        let Some(range) = rest else {
+            return Ok(CopiedKeys { spool: adding.await?, leases, skipped_keys });
+        };
 
-        (spool, page) = futures::try_join!(adding, patiently(|| read_keys(job, &range, version)))?;
+        let (filled, next) = futures::try_join!(adding, read_intact_keys(job, &range, version))?;
+        (spool, page) = (filled, next.page);
+
+        if let Some(key) = next.skipped {
+            skipped_bytes += size_of::<Key>() + key.as_bytes().len();
+            skipped_keys.push(key);
+        }
+        if skipped_bytes > SKIPPED_BYTES {
+            return Err(refusal(
+                "too many keys are damaged to name them; export as JSON Lines instead",
+            ));
+        }
     }
+}
+
+/// Reads a page, and passes a key that no replica can read if the job asks for that.
+async fn read_intact_keys(
+    job: &Job,
+    range: &KeyRange,
+    version: Version,
+) -> Result<IntactRows, Error> {
+    let read = |part: KeyRange| async move { patiently(|| read_keys(job, &part, version)).await };
+    skipping::read_page(range, job.skips_damaged(), read).await
 }
 
 /// Reads a page. Compact only hides revisions from clients, so it has no effect here.

@@ -136,7 +136,7 @@ impl Reader {
         env.meters.count_read(result.is_ok());
         let result = result.inspect_err(|it| it.mark_if_inconsistent(env.context.runtime()));
         if let Some(error) = result.as_ref().err().and_then(Refusal::damage) {
-            return damage::refuse_read(env, shards, read.query, error.clone(), read.reply);
+            return damage::refuse_read(env, shards, read.query, error.clone(), false, read.reply);
         }
         respond(read.reply, result.map(|found| Delivery::new(found, env.context.scope())));
     }

@@ -25,12 +25,24 @@ use crate::tables::{self, SCAN, USER};
 /// A search of a range ends after this many bytes, which exceed a response and its read-ahead.
 const SEARCHED_BYTES: usize = 2 * ROW_RESPONSE_BYTES;
 
+/// Repeats a read of the history that has found corruption. No search could confirm that.
+pub(crate) fn twice_if_corrupt<T>(
+    read: impl Fn() -> Result<T, StoreError>,
+) -> Result<T, StoreError> {
+    match read() {
+        Err(StoreError::Corrupt { .. }) => read(),
+        result => result,
+    }
+}
+
 /// Records the error for the director's next poll, and responds once the key has been searched for.
+/// `was_repeated` is true if the error is from [`twice_if_corrupt`].
 pub(super) fn refuse_read(
     env: &Env,
     shards: &Shards,
     query: Query,
     error: StoreError,
+    was_repeated: bool,
     reply: Reply<Delivery>,
 ) {
     // The replica check learns of the damage from the response.
@@ -52,7 +64,8 @@ pub(super) fn refuse_read(
     });
     let task = async move {
         let (reply, found) = search.await;
-        refuse(reply, found.unwrap_or(Refusal::Store(error)));
+        let unnamed = Refusal::Store(error);
+        refuse(reply, found.unwrap_or(if was_repeated { unnamed.confirmed() } else { unnamed }));
     };
     drop(env.context.scope().spawn("naming a damaged key", task));
 }

@@ -72,7 +72,9 @@ impl PastReader {
 
         self.reads.push(self.env.read_archive(move |store| {
             let read = ArchiveRead { is_unchecked, ..plan.clone() };
-            let result = read_range(&read, &CacheFirst(store), &request, known);
+            let result = damage::twice_if_corrupt(|| {
+                read_range(&read, &CacheFirst(store), &request, known.clone())
+            });
             Box::new(ArchivedRows { request, reply, plan, result })
         }));
     }
@@ -97,6 +99,7 @@ impl PastReader {
                         shards,
                         request.into(),
                         error.clone(),
+                        true,
                         reply,
                     );
                 }

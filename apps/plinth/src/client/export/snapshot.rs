@@ -3,17 +3,17 @@
 //! The file is checked in a temporary directory first, so not even standard output gets a part of one.
 
 use std::fs::File;
-use std::io::{self, Seek as _};
+use std::io::{self, BufRead as _, BufReader, Seek as _};
 use std::path::Path;
 
-use plinth_api::import::ExportSnapshot;
+use plinth_api::import::{ExportSnapshot, SkippedKeys};
 use plinth_etcd_snapshot::{Scratch, Snapshot};
 use plinth_runtime::Runtime;
 use plinth_types::{Key, Version};
 use serde_json::json;
 
-use super::compressor;
 use super::destination::Destination;
+use super::{compressor, suggest_skipping};
 use crate::cli::ExportArgs;
 use crate::client::progress::counted;
 use crate::connection::request::{Refused, download};
@@ -42,8 +42,10 @@ pub(super) fn run(args: &ExportArgs, prefix: Key, path: Option<&Path>) -> Result
 
     let prefix = Some(prefix).filter(|prefix| !prefix.as_bytes().is_empty());
     let password = prefix.is_some().then(|| format!("{:032x}", Runtime::real().random_u128()));
-    let request = ExportSnapshot { prefix, root_password: password.clone() };
-    let mut response = download(&args.common.ask, "/v1/export", &json!(request))?;
+    let request =
+        ExportSnapshot { prefix, root_password: password.clone(), skip_damaged: args.skip_damaged };
+    let mut response =
+        download(&args.common.ask, "/v1/export", &json!(request)).map_err(suggest_skipping)?;
     let Received { mut file, keys, summary } =
         receive(args, &mut response, password).map_err(|error| {
             let message = format!(
@@ -66,13 +68,21 @@ fn receive(
     response: &mut impl io::Read,
     root_password: Option<String>,
 ) -> io::Result<Received> {
+    let mut response = BufReader::new(response);
+    let mut skipped = Vec::new();
+    if args.skip_damaged {
+        let mut line = String::new();
+        response.read_line(&mut line)?;
+        skipped = serde_json::from_str::<SkippedKeys>(&line)?.skipped_keys;
+    }
+
     let mut file = tempfile::tempfile()?;
-    io::copy(response, &mut file)?;
+    io::copy(&mut response, &mut file)?;
     file.rewind()?;
 
     let scratch = Scratch { directory: std::env::temp_dir(), memory_bytes: SORT_BYTES };
     let snapshot = Snapshot::open(file.try_clone()?, &scratch)?;
-    let summary = summarize(args, &snapshot, root_password)?;
+    let summary = summarize(args, &snapshot, root_password, &skipped)?;
     file.rewind()?;
     Ok(Received { file, keys: snapshot.key_count(), summary })
 }
@@ -81,6 +91,7 @@ fn summarize(
     args: &ExportArgs,
     snapshot: &Snapshot,
     root_password: Option<String>,
+    skipped: &[Key],
 ) -> io::Result<String> {
     let keys = snapshot.key_count();
     let leases = snapshot.leases()?.count() as u64;
@@ -95,25 +106,23 @@ fn summarize(
         );
     }
 
-    if args.common.ask.json {
-        let summary = json!({
-            "keys": keys,
-            "leases": leases,
-            "users": users,
-            "roles": roles,
-            "revision": revision,
-            "root_password": root_password,
-        });
-        return Ok(summary.to_string());
-    }
+    let fields = json!({
+        "keys": keys,
+        "leases": leases,
+        "users": users,
+        "roles": roles,
+        "revision": revision,
+        "root_password": root_password,
+    });
     let login = root_password
         .map(|it| format!("\nthe password of its user root is {it}"))
         .unwrap_or_default();
-    Ok(format!(
+    let text = format!(
         "exported {}, {}, {} and {} at revision {revision}{login}",
         counted(keys, "key"),
         counted(leases, "lease"),
         counted(users, "user"),
         counted(roles, "role")
-    ))
+    );
+    Ok(super::summary(args, fields, text, skipped))
 }

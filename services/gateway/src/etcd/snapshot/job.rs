@@ -32,11 +32,17 @@ pub(crate) struct Exporter {
     pub(crate) token: Option<Vec<u8>>,
     pub(crate) root_password: Option<String>,
     pub(crate) address: IpAddr,
+    /// True if keys that no replica can read are to be left out.
+    pub(crate) skips_damaged: bool,
 }
 
 impl Job {
     pub(super) fn is_whole(&self) -> bool {
         self.prefix.as_bytes().is_empty()
+    }
+
+    pub(super) fn skips_damaged(&self) -> bool {
+        matches!(&self.requester, Requester::Http(exporter) if exporter.skips_damaged)
     }
 
     /// A snapshot may take minutes, so each step checks the caller again.

@@ -65,6 +65,7 @@ async fn export(
         token: token.map(<[u8]>::to_vec),
         root_password: request.root_password,
         address,
+        skips_damaged: request.skip_damaged,
     };
 
     let gateway = Gateway::clone(admitted.gateway());
