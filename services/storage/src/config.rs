@@ -41,8 +41,7 @@ pub struct Limits {
     pub flush_delay: Duration,
     /// Bytes made durable at a time, about.
     pub flush_bytes: usize,
-    /// Longer values are stored apart from their keys. If this is raised, replacing a value of a length in between leaves
-    /// the old one on disk.
+    /// Longer values are stored apart from their keys, even if `filed_bytes` is higher.
     pub inline_bytes: usize,
     /// Values that exceed this or `inline_bytes` are appended to files.
     pub filed_bytes: usize,

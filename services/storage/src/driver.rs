@@ -16,7 +16,6 @@ use tokio::sync::mpsc;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use crate::collector::Collector;
 use crate::command::{Command, refuse, respond};
 use crate::env::Env;
 use crate::feed::Feed;
@@ -51,7 +50,6 @@ pub(crate) struct Driver {
     config_reader: ShardConfigReader,
     feed: Feed,
     expiry: HistoryExpiry,
-    collector: Collector,
     file_collector: FileCollector,
     copy_source: CopySource,
     summary_source: SummarySource,
@@ -76,7 +74,6 @@ impl Driver {
             config_reader: ShardConfigReader::new(env.clone(), found.lost),
             feed: Feed::new(env.clone()),
             expiry: HistoryExpiry::new(env.clone(), found.ancestors),
-            collector: Collector::new(env.clone(), &found.replaced),
             file_collector: FileCollector::new(env.clone()),
             copy_source: CopySource::new(env.clone()),
             summary_source: SummarySource::new(env.clone()),
@@ -141,7 +138,6 @@ impl Driver {
                 self.expiry.finish(shards, step)?;
                 self.start_writes()?;
             }
-            step = self.collector.collected() => self.collector.finish(shards, step)?,
             round = self.file_collector.finished() => self.file_collector.finish(shards, *round)?,
             page = self.copy_source.read() => {
                 self.copy_source.finish(shards, page);
@@ -332,7 +328,6 @@ impl Driver {
             // The disk is full. The timer retries; an urgent flush would otherwise repeat without a pause.
             return Ok(());
         }
-        self.collector.on_flushed(&mut self.shards, durable);
         // These requests read the disk between two flushes, so they come before the next one begins.
         if durable.contains(&Tag::SYSTEM) {
             self.config_reader.on_flushed(&self.shards);
@@ -378,7 +373,6 @@ impl Driver {
             self.config_reader.deadline(&self.shards),
             self.copy_source.deadline(),
             self.expiry.deadline(),
-            self.collector.deadline(),
             self.file_collector.deadline(),
             self.reshaper.deadline(),
         ];
@@ -391,7 +385,6 @@ impl Driver {
         self.config_reader.on_timer(&self.shards, now);
         self.copy_source.retry(&mut self.shards);
         self.expiry.on_timer(&mut self.shards, now);
-        self.collector.on_timer(&mut self.shards, now);
         self.file_collector.on_timer(&mut self.shards, now);
         self.reshaper.on_timer(now);
     }

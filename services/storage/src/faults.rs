@@ -12,7 +12,7 @@ use plinth_api::storage::{RowChanges, TagAssignment};
 use plinth_runtime::Runtime;
 use plinth_store::data_files::FILES;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
-use plinth_types::{Key, KeyRange, Tag, Version};
+use plinth_types::{Key, KeyRange, Version};
 use tokio::time::sleep;
 
 use crate::copy::Copying;
@@ -203,17 +203,6 @@ pub(crate) fn on_referred_files(runtime: &Runtime, referred: &mut ReferredFiles)
 /// The disk seems to have no space for history.
 pub(crate) fn on_spare_bytes(runtime: &Runtime, bytes: u64) -> u64 {
     if runtime.fault("storage.keeps_no_history") { 0 } else { bytes }
-}
-
-/// Returns the tag and first version of a queue whose replaced values are all deleted at once, whoever still refers to them.
-pub(crate) fn early_collection(
-    runtime: &Runtime,
-    queues: impl Iterator<Item = (Tag, Version)>,
-) -> Option<(Tag, Version)> {
-    if !runtime.fault("storage.collects_early") {
-        return None;
-    }
-    queues.min_by_key(|&(tag, first)| (first, tag))
 }
 
 /// A read does not wait for its version, or is served at a newer one.

@@ -11,12 +11,12 @@ use plinth_api::common::DiskSpace;
 use plinth_api::space::StorageSpace;
 use plinth_service::{Exit, Reply};
 use plinth_store::StoreError;
+use plinth_types::VERSIONS_PER_SECOND;
 use tokio::time::Instant;
 
 use self::defragmentation::Defragmentation;
 use self::space::FileGarbage;
 use crate::background::InFlight;
-use crate::collector::{CHECK_INTERVAL, DAMAGE_PAUSE, reader_delay};
 use crate::command::{refuse, respond};
 use crate::env::{Env, disk_failed};
 use crate::reclaimer::{Reclaimer, Round, Space};
@@ -25,6 +25,12 @@ use crate::retention;
 use crate::shards::Shards;
 use crate::statistics::Statistics;
 
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after a round that could not read the disk.
+const DAMAGE_PAUSE: Duration = Duration::from_secs(60);
+/// Values stay this long beyond the lifetime of a transaction. Watchers get the replaced ones
+/// meanwhile, even if there is no history.
+const READER_MARGIN: Duration = Duration::from_secs(3);
 /// The pause after a round is at least this many times as long as its search of the history, which grows with the shards.
 const PAUSE_FACTOR: u32 = 50;
 /// Bounds that pause after a search that was slow for another reason.
@@ -45,6 +51,12 @@ const HIGHEST_FLOOR: u64 = 64 << 20;
 fn room(disk: DiskSpace, file_bytes: u32) -> u64 {
     let floor = (disk.reserve().saturating_sub(file_bytes.into()) / 3).min(HIGHEST_FLOOR);
     disk.free_bytes.saturating_sub(floor)
+}
+
+/// Returns the time for which transactions and watchers may read a value after its replacement.
+fn reader_delay(shards: &Shards) -> Duration {
+    let window_ms = shards.orders().window_versions() / (VERSIONS_PER_SECOND / 1_000);
+    Duration::from_millis(window_ms).min(Duration::from_secs(3_600)) + READER_MARGIN
 }
 
 pub(crate) struct FileCollector {
@@ -76,7 +88,8 @@ impl FileCollector {
         FileCollector {
             env,
             reclaimer: Some(reclaimer),
-            due: None,
+            // The first round looks for the values of earlier releases.
+            due: Some(Instant::now() + CHECK_INTERVAL),
             idle_due: None,
             is_short: false,
             round: InFlight::new(),

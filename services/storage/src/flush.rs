@@ -17,7 +17,6 @@ use plinth_types::Tag;
 use tokio::time::{Instant, sleep};
 
 use crate::background::InFlight;
-use crate::config::Limits;
 use crate::env::{Env, FULL_PAUSE};
 use crate::faults;
 use crate::history::archive::Retention;
@@ -127,9 +126,9 @@ impl Flusher {
         let is_slow = self.env.fault("storage.slow_flush");
         let limit = if is_slow { SLOW_BYTES } else { self.env.limits.flush_bytes };
         let (mut batch, mut flushed) = (Batch::new(), Vec::new());
-        let Limits { inline_bytes, index_interval, .. } = self.env.limits;
+        let index_interval = self.env.limits.index_interval;
         let spare_bytes = retention::spare_bytes(&self.env);
-        let values = self.env.store.writer(inline_bytes);
+        let values = self.env.store.writer();
         for &tag in tags {
             let retention = retention::limits(&self.env, shards, tag, spare_bytes);
             let retention = Retention { index_interval, ..retention };

@@ -36,4 +36,4 @@ pub mod summary;
 mod writer_ranges;
 
 pub(crate) use recent::Recent;
-pub(crate) use segment::{ReferredFiles, SegmentPart, referred_files};
+pub(crate) use segment::{ReferredFiles, SegmentPart, referred_files, visit_references};

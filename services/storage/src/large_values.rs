@@ -1,56 +1,37 @@
 //! Stores large values apart from their keys, so that each is written once, and only those who want it read it.
 //!
-//! A row whose value exceeds [`Limits::inline_bytes`](crate::Limits) has these parts, which are written in one batch:
-//!
-//! | table | key | content | format level |
-//! |---|---|---|---|
-//! | [`USER`] | the key | a *stub*: the row's header and the length of its value | from 14 |
-//! | [`VALUES`] | `blob/` and the key | the whole row | 14 to 16; only read |
-//! | [`VALUES`] | `value/`, the key and the row's version | the whole row | from 17 |
-//! | [`VALUES`] | `written/`, the key and the row's version | a *stamp*, which orders the write and its replacement | from 17 |
-//!
-//! From level 24 on, the value of a row with a version goes into a [file](crate::value_files) instead, and the stub has its
-//! place. Such a value has no row in [`VALUES`], and is not queued when it is replaced.
-//!
-//! The size limit is not part of the format: any row may be stored either way. A stub does not show where its value is,
-//! so readers try both places.
+//! A value that exceeds [`FileLimits::value_bytes`] is appended to a [file](crate::value_files). Its row in [`USER`] is a
+//! *stub*: the row's header, the length of the value and its place. The size limit is not part of the format: any row may
+//! be stored either way. A stub without a place is from an earlier release: see [`crate::old_data`].
 //!
 //! A later row of the key leaves the value alone. The window and the history can therefore hold a stub
-//! as a *reference*, and replacing a row never reads its value. The flush puts the value into the [`garbage`] queue instead.
-//! System keys, and rows from before level 7, have no version; nothing refers to their values.
+//! as a *reference*, and replacing a row never reads its value. System keys, and rows from before level 7, have no version.
+//! Nothing could refer to their values, so those stay in their rows.
 //!
 //! Reads of [`USER`] return whole rows, and reads of [`HEADERS`] return the stubs. A write can fall between the reads of
 //! a stub and its value. The reader notices that they do not match, and reads the key again. Each row is thus as it was
 //! at some moment of the call, which is all that callers expect of a range that they read in several scans.
 
-pub mod garbage;
 mod writer;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use foldhash::HashSet;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use plinth_store::data_files::Extent;
 use plinth_store::{
     Batch, Change, Direction, Durability, Reader, Rows, ScanLimit, Scanned, Store, StoreError,
-    Table, record,
+    Table,
 };
-use plinth_types::{Key, Row, Version};
+use plinth_types::{Key, Row};
 
-use self::garbage::Garbage;
 pub use self::writer::ValueWriter;
-pub(crate) use self::writer::delete_value;
-use crate::tables::{self, HEADERS, META, USER, VALUES};
+use crate::old_data::value_table;
+use crate::row;
+use crate::tables::{self, HEADERS, META, USER};
 use crate::value_files::{Age, FileLimits, ValueFiles};
-use crate::{row, value_keys};
-
-/// The row with the last sequence number of a stamp. Releases below format level 17 refuse a store
-/// with this row under `tag/`.
-pub(crate) const SEQUENCE: &[u8] = b"tag/value-sequence";
 
 /// Replaces stubs by their rows, in reads of either the disk or the cache.
 struct Joiner {
@@ -164,12 +145,8 @@ impl Reader for Joiner {
 pub struct ValueStore {
     disk: Joiner,
     cache: Joiner,
-    /// Longer values are separated.
-    inline_bytes: usize,
-    /// The last sequence number that was given out.
-    sequence: AtomicU64,
-    /// While garbage is being read, the keys of the stamps that have been written since that began.
-    rewritten: Mutex<Option<HashSet<Bytes>>>,
+    /// The content of [`value_table::SEQUENCE`], which every write repeats.
+    sequence: Bytes,
     files: ValueFiles,
     /// The keys whose values are being moved to another file. A write of a key takes it out.
     moving: Mutex<BTreeSet<Bytes>>,
@@ -178,30 +155,18 @@ pub struct ValueStore {
 }
 
 impl ValueStore {
-    /// Opens the store. Its writes separate the values that exceed `inline_bytes`.
+    /// Opens the store. Its writes separate the values that exceed the limit.
     ///
     /// # Errors
     /// The sequence number cannot be read.
-    pub fn open(
-        rows: Arc<dyn Store>,
-        inline_bytes: usize,
-        file_limits: FileLimits,
-    ) -> Result<ValueStore, StoreError> {
-        let sequence = rows.get(META, SEQUENCE)?.map(|it| record::open(writer::FORMAT, &it));
-        let sequence = sequence.transpose().map_err(|error| StoreError::Corrupt {
-            path: "the sequence number of large values".to_owned(),
-            detail: error.to_string(),
-        })?;
-
+    pub fn open(rows: Arc<dyn Store>, file_limits: FileLimits) -> Result<ValueStore, StoreError> {
         Ok(ValueStore {
+            sequence: value_table::sequence(&*rows)?,
             files: ValueFiles::new(&rows.data_files(), file_limits),
             moving: Mutex::default(),
             failed_read: Mutex::default(),
             cache: Joiner { rows: Arc::clone(&rows), is_cache: true },
             disk: Joiner { rows, is_cache: false },
-            inline_bytes,
-            sequence: AtomicU64::new(sequence.unwrap_or(0)),
-            rewritten: Mutex::default(),
         })
     }
 
@@ -222,27 +187,21 @@ impl ValueStore {
         self.failed_read.lock()
     }
 
-    /// Returns the writer of the next flush, in which values of more than `inline_bytes` are large.
+    /// Returns the writer of the next flush.
     #[must_use]
-    pub fn writer(&self, inline_bytes: usize) -> ValueWriter<'_> {
-        self.writer_for(Age::New, inline_bytes)
-    }
-
-    fn writer_for(&self, age: Age, inline_bytes: usize) -> ValueWriter<'_> {
-        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
-        let files = &self.files;
-        ValueWriter { inline_bytes, sequence, filed_bytes: files.limits().value_bytes, files, age }
+    pub fn writer(&self) -> ValueWriter<'_> {
+        ValueWriter { files: &self.files, age: Age::New }
     }
 
     /// Returns the length up to which every value stays in its row.
     pub(crate) fn always_inline_bytes(&self) -> usize {
-        self.inline_bytes.min(self.files.limits().value_bytes)
+        self.writer().always_inline_bytes()
     }
 
     /// Replaces the large rows of a batch by stubs, and adds their values. A flush has done that itself, so these are
-    /// the rows of a copy.
+    /// the rows of a copy or a move.
     fn separate(&self, mut batch: Batch) -> Result<Batch, StoreError> {
-        let writer = self.writer_for(Age::Old, self.inline_bytes);
+        let writer = ValueWriter { files: &self.files, age: Age::Old };
         let mut values = Batch::new();
 
         for change in &mut batch.0 {
@@ -253,58 +212,14 @@ impl ValueStore {
             let key = Key(key.clone());
             let whole = row::decode(stored.clone())?;
             if writer.separates(&key, &whole) {
-                let place = writer.put(&mut values, &key, &whole, Version::ZERO);
-                *stored = row::stub(whole, place.map_err(tables::unsealed)?);
+                let place = writer.put(&mut values, &key, &whole);
+                *stored = row::stub(whole, Some(place));
             }
         }
         batch.0.extend(values.0);
 
-        let sequence = record::seal(writer::FORMAT, &writer.sequence).map_err(tables::unsealed)?;
-        batch.put(META, SEQUENCE, sequence);
+        batch.put(META, value_table::SEQUENCE, self.sequence.clone());
         Ok(batch)
-    }
-
-    fn rewritten(&self) -> MutexGuard<'_, Option<HashSet<Bytes>>> {
-        self.rewritten.lock()
-    }
-
-    /// Runs a read of garbage, deletes its values, and returns the version of the queue's next row. `read` must not begin
-    /// before it is polled. One collection runs at a time.
-    ///
-    /// # Errors
-    /// The disk fails or is full; nothing was deleted.
-    pub async fn collect(
-        &self,
-        read: impl Future<Output = Result<Garbage, StoreError>>,
-    ) -> Result<Option<Version>, StoreError> {
-        // A restore or a copy may write a value again after its old stamp was read. So later writes are recorded, and the
-        // empty write waits for the earlier ones.
-        *self.rewritten() = Some(HashSet::default());
-        let read = async {
-            self.rows().write(Batch::new(), Durability::Buffered).await?;
-            read.await
-        };
-        let garbage = read.await;
-
-        let (write, bytes, next) = {
-            let mut lock = self.rewritten();
-            let rewritten = lock.take().unwrap_or_default();
-            let Garbage { values, mut batch, unversioned_bytes: mut bytes, next, .. } = garbage?;
-            for (key, version, length) in values {
-                let stamp = value_keys::stamp(key.as_bytes(), version);
-                if !rewritten.contains(&stamp) {
-                    batch.delete(VALUES, value_keys::versioned(key.as_bytes(), version));
-                    batch.delete(VALUES, stamp);
-                    bytes += length;
-                }
-            }
-            // No sync is needed: if the write is lost, so is the removal of its entries from the queue.
-            (self.rows().write(batch, Durability::Buffered), bytes, next)
-        };
-
-        write.await?;
-        self.rows().report_garbage(bytes);
-        Ok(next)
     }
 
     fn moving(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
@@ -319,8 +234,8 @@ impl ValueStore {
         }
     }
 
-    /// Appends the values of some keys to a file again, and returns the keys whose stubs now point there. `read` returns
-    /// their whole rows, and must not begin before it is polled. One move runs at a time.
+    /// Stores the values of some keys again, in a file or in their rows, and returns the keys that it has written. `read`
+    /// returns their whole rows, and must not begin before it is polled. One move runs at a time.
     ///
     /// # Errors
     /// The disk fails or is full; nothing was moved.
@@ -343,12 +258,10 @@ impl ValueStore {
             let unchanged = std::mem::take(&mut *moving);
             let mut batch = Batch::new();
             for (key, stored) in rows?.into_iter().filter(|(key, _)| unchanged.contains(key)) {
-                let whole = row::decode(stored)?;
-                let place = self.files.append(&mut batch, Age::Old, &key, &whole);
-                batch.put(USER, key.clone(), row::stub(whole, Some(place)));
+                batch.put(USER, key.clone(), stored);
                 moved.push(key);
             }
-            self.rows().write(batch, Durability::Synced)
+            self.rows().write(self.separate(batch)?, Durability::Synced)
         };
         write.await.map(|()| moved)
     }
@@ -394,7 +307,7 @@ impl Store for ValueStore {
             self.files.note_write();
         }
 
-        // The locks are held until the write is queued, so that a move or a collection sees either the write or its record here.
+        // The lock is held until the write is queued, so that a move sees either the write or its record here.
         let mut moving = self.moving();
         for change in &batch.0 {
             match change {
@@ -403,15 +316,6 @@ impl Store for ValueStore {
                 Change::DeleteRange(USER, from, to) => moving.retain(|key| key < from || key >= to),
                 _ => {}
             }
-        }
-        let mut rewritten = self.rewritten();
-        if let Some(rewritten) = &mut *rewritten {
-            rewritten.extend(batch.0.iter().filter_map(|change| match change {
-                Change::Put(VALUES, key, _) if key.starts_with(value_keys::STAMPS) => {
-                    Some(key.clone())
-                }
-                _ => None,
-            }));
         }
         self.rows().write(batch, durability)
     }
@@ -423,14 +327,16 @@ mod tests {
 
     use plinth_runtime::Runtime;
     use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
+    use plinth_types::Version;
 
     use super::*;
-    use crate::tables::TABLES;
+    use crate::tables::{TABLES, VALUES};
+    use crate::value_keys;
 
     async fn store() -> ValueStore {
         let disk = SimulatedDisk::new("node", Runtime::real().random(), DiskDelays::none(), None);
         let rows = disk.open(Path::new("/store"), &TABLES).await.unwrap();
-        ValueStore::open(rows, 3, FileLimits { value_bytes: 3, file_bytes: 1_000 }).unwrap()
+        ValueStore::open(rows, FileLimits { value_bytes: 3, file_bytes: 1_000 }).unwrap()
     }
 
     /// Writes a key as format levels 14 to 16 did, and returns its row.

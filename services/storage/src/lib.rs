@@ -28,7 +28,7 @@
 //! | modules | own |
 //! |---|---|
 //! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
-//! | `ingest`, `slicer`, `flush`, `read`, `feed`, `retention`, `collector`, `file_collector`, [`reclaimer`], `movement`, `statistics`, `scrub`, `repair`, `kept_config`, `missed_epochs`, `log_routes` | their waiting requests, tasks and disk operations |
+//! | `ingest`, `slicer`, `flush`, `read`, `feed`, `retention`, `file_collector`, [`reclaimer`], `movement`, `statistics`, `scrub`, `repair`, `kept_config`, `missed_epochs`, `log_routes` | their waiting requests, tasks and disk operations |
 //! | `shards` | the assignment, and one `Shard` with all state of each tag |
 //! | `faults` | the deliberate bugs of the simulation |
 //! | [`stream`], [`window`], [`history`], [`copy`], [`records`], `counts`, `load` | each tag's data and its stored state, without tasks or timers |
@@ -61,7 +61,6 @@
 
 mod background;
 mod cleared;
-mod collector;
 mod command;
 mod config;
 pub mod copy;

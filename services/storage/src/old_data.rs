@@ -18,8 +18,10 @@
 //! deletes all version rows. A row means the same in both formats, so replicas may convert at
 //! different versions.
 //!
-//! The other old forms are only read: see [`crate::large_values`], the chunks of
+//! The other old forms are only read: see `value_table`, the chunks of
 //! [`crate::history`], and the copies in [`crate::records`].
+
+pub(crate) mod value_table;
 
 use std::sync::Arc;
 use std::time::Duration;

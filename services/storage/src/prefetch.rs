@@ -465,7 +465,7 @@ mod tests {
         for (is_pinned, expected) in [(true, "new"), (false, "old")] {
             let (store, version) = (letters().await, Version(10));
             let file_limits = Limits::default().file_limits();
-            let values = ValueStore::open(Arc::clone(&store), usize::MAX, file_limits).unwrap();
+            let values = ValueStore::open(Arc::clone(&store), file_limits).unwrap();
             let mut stream = Stream::restore(TAG, Position::default());
             let generation = Generation {
                 epoch: Epoch(1),
@@ -496,11 +496,7 @@ mod tests {
                 Cuts::default(),
             );
             let flush = stream
-                .flush(
-                    usize::MAX,
-                    values.writer(usize::MAX),
-                    &Retention::new(Default::default(), 0),
-                )
+                .flush(usize::MAX, values.writer(), &Retention::new(Default::default(), 0))
                 .unwrap()
                 .unwrap();
             store.write(flush.batch, Durability::Synced).await.unwrap();

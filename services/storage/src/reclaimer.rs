@@ -11,6 +11,7 @@
 //! A reference passes only from one line to a later one, and they are searched in that order.
 
 mod census;
+mod old_table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use plinth_types::{Tag, Version};
 use tokio::time::Instant;
 
 use self::census::{Census, Moves};
+use self::old_table::OldTable;
 use crate::faults;
 use crate::history::archive::EarlyExpiry;
 use crate::history::{ReferredFiles, referred_files};
@@ -127,6 +129,7 @@ pub struct Reclaimer {
     store: Arc<ValueStore>,
     runtime: Runtime,
     room: Room,
+    old_table: OldTable,
     census: Census,
     counted_at: Instant,
     emptied: Vec<Emptied>,
@@ -142,6 +145,7 @@ impl Reclaimer {
     pub fn new(store: Arc<ValueStore>, runtime: Runtime) -> Reclaimer {
         let census = Census::default();
         Reclaimer {
+            old_table: OldTable::new(Arc::clone(&store), runtime.clone()),
             store,
             runtime,
             room: Box::new(|| u64::MAX),
@@ -167,6 +171,8 @@ impl Reclaimer {
     /// Returns the emptied files that nothing in memory needs any more. Reads that would need them are refused from now on.
     /// `streams` must be all of the store's. A transaction that lasts longer than `delay` may fail.
     pub fn release(&mut self, streams: &mut [&mut Stream], delay: Duration) -> BTreeSet<u32> {
+        self.old_table.release(streams, delay);
+
         let now = Instant::now();
         let mut released = BTreeSet::new();
         for Emptied { files, stage } in &mut self.emptied {
@@ -232,6 +238,8 @@ impl Reclaimer {
             self.take_turns(turns).await?;
         }
 
+        self.old_table.run(space).await?;
+
         let now = Instant::now();
         let overdue = self.deadlines.iter().filter(|(_, deadline)| **deadline <= now);
         let overdue: BTreeSet<u32> = overdue.map(|(file, _)| *file).collect();
@@ -253,6 +261,7 @@ impl Reclaimer {
             damage: self.census.damage(),
             search_time,
             is_finished: self.emptied.is_empty()
+                && self.old_table.is_finished()
                 && referred.is_empty()
                 && self.census.sources(&referred, limits, u64::MAX, space).is_empty(),
         })

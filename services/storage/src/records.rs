@@ -12,8 +12,8 @@ use plinth_types::{Epoch, Key, KeyRange, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::history::archive::Archive;
-use crate::large_values::{SEQUENCE, garbage};
 use crate::old_data::CURSOR;
+use crate::old_data::value_table::SEQUENCE;
 use crate::tables::{Base as _, OnDisk, SCAN, split};
 pub use crate::tables::{META, SYSTEM, TABLES, USER};
 
@@ -86,8 +86,6 @@ pub struct Found {
     pub archives: BTreeMap<Tag, Archive>,
     /// Former parents whose history is still on disk.
     pub ancestors: BTreeSet<Tag>,
-    /// The first version in each queue of replaced values.
-    pub replaced: BTreeMap<Tag, Version>,
     /// Tags that an assignment has left out since their copy was begun.
     pub released: BTreeSet<Tag>,
     /// The copies that are not whole.
@@ -115,18 +113,12 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     let archives = archives.collect::<Result<_, StoreError>>()?;
     let ancestors = rows_of_tags(store, ANCESTORS)?.into_keys().collect();
     let released = rows_of_tags(store, RELEASED)?.into_keys().collect();
-    let replaced = match garbage::queues(store) {
-        // This costs only space, and the replica check deals with the damage.
-        Err(StoreError::Corrupt { .. }) => BTreeMap::new(),
-        result => result?,
-    };
     let format_level = read_level(store)?;
     let epoch_start = read_epoch_start(store)?;
     Ok(Found {
         tags,
         archives,
         ancestors,
-        replaced,
         released,
         copies,
         kept,

@@ -107,7 +107,8 @@ pub(crate) fn truncate(stored: Bytes, bytes: usize) -> Result<Bytes, StoreError>
 }
 
 /// Returns the stored stub of a row, which has the length of the value and its place, if any, instead of the value.
-pub(crate) fn stub(row: Row, place: Option<Place>) -> Bytes {
+#[must_use]
+pub fn stub(row: Row, place: Option<Place>) -> Bytes {
     let stub = match place {
         Some(place) => place.stub(&row),
         None => row.limited(0),

@@ -1,7 +1,7 @@
 //! The *scrub*: the part of the replica check that reads what the checksums of rows do not cover.
 //!
 //! Replicas store their history differently, so it cannot be compared. Each storage verifies its own: first the table
-//! `meta`, then the stamps of large values, and then each segment. The director paces the steps. The position stays here,
+//! `meta`, and then each segment. The director paces the steps. The position stays here,
 //! so a pass continues across recoveries, and begins again after a restart.
 //!
 //! The director also polls for damage that the storage has met by itself. A failed read is only a
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use plinth_api::check::{ScrubProgress, ScrubRequest};
 use plinth_service::Reply;
-use plinth_store::{Direction, Reader, Rows, ScanLimit, StoreError, Table, record};
+use plinth_store::{Direction, Reader, Rows, ScanLimit, StoreError, Table};
 use plinth_types::{Key, KeyRange, RangeSet};
 
 use crate::background::InFlight;
@@ -22,9 +22,8 @@ use crate::history::scrub::{ArchiveView, SegmentScrub};
 use crate::refusal::Refusal;
 use crate::shards::Shards;
 use crate::stream::Stream;
-use crate::tables::{self, META, VALUES};
+use crate::tables::{self, META};
 use crate::value_files::Reference;
-use crate::value_keys;
 
 /// Each read counts as at least this many bytes.
 const SEEK_COST: usize = 4 << 10;
@@ -40,7 +39,6 @@ pub(crate) struct Scrubber {
 struct Cursor {
     pass: u64,
     meta: Option<KeyRange>,
-    stamps: Option<KeyRange>,
     /// The segments that existed when the pass began. The last one is next.
     segments: Vec<SegmentScrub>,
 }
@@ -157,7 +155,6 @@ impl Cursor {
         Cursor {
             pass,
             meta: Some(KeyRange::all()),
-            stamps: Some(KeyRange::of_prefix(&Key::from_static(value_keys::STAMPS))),
             segments: archives.iter().flat_map(ArchiveView::scrubs).collect(),
         }
     }
@@ -167,7 +164,7 @@ impl Cursor {
     }
 
     fn has_read_tables(&self) -> bool {
-        self.meta.is_none() && self.stamps.is_none()
+        self.meta.is_none()
     }
 
     fn is_done(&self) -> bool {
@@ -195,10 +192,6 @@ impl Cursor {
                 let (_, rest) = scan(store, META, &gap, &mut budget)?;
                 self.meta =
                     rest.map(|it| it.from).or(gap.to).map(|from| KeyRange { from, to: None });
-            } else if let Some(rest) = &self.stamps {
-                let (stamps, rest) = scan(store, VALUES, rest, &mut budget)?;
-                stamps.iter().try_for_each(|(_, stamp)| verify_stamp(stamp))?;
-                self.stamps = rest;
             } else if let Some(segment) = self.segments.last_mut() {
                 let archive = archives.iter().find(|it| it.has(segment));
                 if archive.map_or(Ok(true), |it| segment.step(store, it, &mut budget))? {
@@ -225,11 +218,4 @@ fn scan(
     *budget = budget.saturating_sub(tables::stored_bytes(&scanned.rows));
     let (_, rest) = tables::split(range, &scanned, Direction::Forward);
     Ok((scanned.rows, rest))
-}
-
-fn verify_stamp(stamp: &[u8]) -> Result<(), StoreError> {
-    record::body(stamp).map(drop).map_err(|error| StoreError::Corrupt {
-        path: "the stamp of a large value".to_owned(),
-        detail: error.to_string(),
-    })
 }

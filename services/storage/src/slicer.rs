@@ -95,7 +95,7 @@ impl Slicer {
         if let Some(shard) = shards.get_mut(tag) {
             let stream = &mut shard.stream;
             let limits = &self.env.limits;
-            if !stream.apply_slice(&mut due.slices, limits.slice_keys, limits.inline_bytes) {
+            if !stream.apply_slice(&mut due.slices, limits.slice_keys) {
                 // The next slice is due once the driver has let other tasks run, so waiting requests come first.
                 let pause = limits.slice_pause;
                 self.next.push(async move {

@@ -139,7 +139,7 @@ async fn open(
     let read = || {
         // Without its cursor, no row of the store can be understood.
         old_data::first_old_key(&*store)?;
-        let store = Arc::new(ValueStore::open(store, limits.inline_bytes, limits.file_limits())?);
+        let store = Arc::new(ValueStore::open(store, limits.file_limits())?);
         Ok((Arc::clone(&store), records::read(&*store)?))
     };
     let (store, mut found) = read().map_err(|error| {

@@ -586,11 +586,6 @@ impl Stream {
         self.history.archive()
     }
 
-    /// Returns the state of the large values.
-    pub(crate) fn values_mut(&mut self) -> &mut ValueRefs {
-        &mut self.values
-    }
-
     pub(crate) fn key_counter(&self) -> &KeyCounter {
         &self.counter
     }

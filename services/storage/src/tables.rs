@@ -5,6 +5,7 @@ use plinth_store::record::RecordError;
 use plinth_store::{Batch, Direction, Reader, Rows, ScanLimit, Scanned, StoreError, Table};
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Row, Tag, Value, Version};
 
+pub(crate) use crate::old_data::value_table::read as value_in_table;
 use crate::value_files::Place;
 use crate::{row, value_keys};
 
@@ -14,8 +15,8 @@ pub const SYSTEM: Table = "system";
 pub const USER: Table = "user";
 /// Each tag's position and history, and the kept configuration.
 pub const META: Table = "meta";
-/// Large values. Earlier releases refuse a store with an unknown table, so this is the one that RocksDB always creates.
-/// The engine keeps a few rows of its own there.
+/// The large values of [earlier releases](crate::old_data). This is the table that RocksDB always creates, and the engine
+/// keeps a few rows of its own there.
 pub const VALUES: Table = "default";
 /// Every table.
 pub const TABLES: [Table; 4] = [SYSTEM, USER, META, VALUES];
@@ -112,18 +113,6 @@ fn if_same_row(whole: Option<Bytes>, stub: &Row) -> Result<Option<Bytes>, StoreE
         == (stub.changed, stub.created, stub.count, stub.lease)
         && (value.0.len(), omitted_bytes) == (stub.value_bytes(), 0);
     Ok(is_same.then_some(whole))
-}
-
-/// Returns the row of [`VALUES`] for a stub without a place. It may be that of a later value of the key.
-pub(crate) fn value_in_table(
-    store: &dyn Reader,
-    key: &[u8],
-    stub: &Row,
-) -> Result<Option<Bytes>, StoreError> {
-    match store.get(VALUES, &value_keys::versioned(key, value_keys::version_of(key, stub)))? {
-        None => store.get(VALUES, &value_keys::unversioned(key)),
-        found => Ok(found),
-    }
 }
 
 /// Returns the whole row that a stub stands for, or `None` if its value is gone.

@@ -1,4 +1,4 @@
-//! The keys under which [large values](crate::large_values) are stored.
+//! Recognizes stubs, and names the values in the table that earlier releases have [left](crate::old_data).
 
 use bytes::Bytes;
 use plinth_types::{Key, Row, Version};
@@ -34,7 +34,9 @@ pub(crate) fn unversioned(key: &[u8]) -> Bytes {
     [UNVERSIONED, key].concat().into()
 }
 
-pub(crate) fn versioned(key: &[u8], version: Version) -> Bytes {
+/// Returns the name of a value that was written from format level 17 on.
+#[must_use]
+pub fn versioned(key: &[u8], version: Version) -> Bytes {
     versioned_key::encode(&[VERSIONED], key, version).into()
 }
 

@@ -91,10 +91,6 @@ pub struct ChangedRow {
     pub key: Key,
     /// The new row, or `None` if the key was removed.
     pub row: Option<Row>,
-    /// The length of the value at the earlier version: 0 if there was none, and `None` if it was left on disk.
-    pub replaced_bytes: Option<usize>,
-    /// True if the window has only a reference to that value.
-    pub replaces_reference: bool,
 }
 
 impl Changes {
@@ -243,12 +239,9 @@ impl Window {
         keys.dedup();
         let changed = |key: &Key| {
             let chain = self.chains.get(key).unwrap_or_default();
-            let replaced = chains::at(chain, from).filter(|_| !chain.is_empty());
             ChangedRow {
                 key: key.clone(),
                 row: chains::at(chain, changes.version).flatten().cloned(),
-                replaced_bytes: replaced.map(|row| row.map_or(0, Row::value_bytes)),
-                replaces_reference: replaced.flatten().is_some_and(Row::is_value_omitted),
             }
         };
 
@@ -256,12 +249,8 @@ impl Window {
         changes
             .rows
             .reserve_exact(keys.len() + loads.iter().map(|it| it.rows().len()).sum::<usize>());
-        let created = |(key, row): (&Key, Option<&Row>)| ChangedRow {
-            key: key.clone(),
-            row: row.cloned(),
-            replaced_bytes: Some(0),
-            replaces_reference: false,
-        };
+        let created =
+            |(key, row): (&Key, Option<&Row>)| ChangedRow { key: key.clone(), row: row.cloned() };
         let (loaded, others) =
             (loads.into_iter().flat_map(Load::rows).map(created), keys.into_iter().map(changed));
         changes.rows.extend(merge(loaded, others, Direction::Forward, |it| &it.key));
@@ -290,6 +279,13 @@ impl Window {
         let steps = self.between(durable, Version(u64::MAX));
         let keys = steps.flat_map(|step| step.keys.iter().chain(&step.swept));
         keys.filter_map(move |key| Some(self.item_at(key, durable)?.place()?.file()))
+    }
+
+    /// Returns the durable rows that later changes replace, as far as the window has them.
+    pub(crate) fn replaced_rows(&self, durable: Version) -> impl Iterator<Item = (&Key, &Row)> {
+        let steps = self.between(durable, Version(u64::MAX));
+        let keys = steps.flat_map(|step| step.keys.iter().chain(&step.swept));
+        keys.filter_map(move |key| Some((key, self.item_at(key, durable)?.row()?)))
     }
 
     /// Whether anything changed after `from`, up to `to`.

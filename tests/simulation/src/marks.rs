@@ -151,7 +151,6 @@ pub const ALL: [&str; 163] = [
     "standby.staged_transaction",
     "standby.state_checked",
     "storage.answers.damaged",
-    "storage.collects_values",
     "storage.copy_again",
     "storage.copy_resumed",
     "storage.dropped_back",

@@ -3,8 +3,9 @@
 //! A flush writes large values to a blob file, and references to them to a table file. Compactions rewrite only the table
 //! files, here called the *index*. Each round of the [compactor](crate::compaction) may take two measures:
 //!
-//! 1. **Compact the index**, if at least its size is thought to be garbage. RocksDB learns that a value is garbage only when
-//!    a compaction drops its reference. It then removes the blob files that have no live value.
+//! 1. **Compact the index**, if at least its size or half of all values are thought to be garbage. RocksDB learns that a
+//!    value is garbage only when a compaction drops its reference.
+//!    It then removes the blob files that have no live value.
 //! 2. **Relocate** the live values of the oldest blob files, if garbage exceeds a third of all blob bytes. RocksDB cannot
 //!    select files other than by age. A pass over all files therefore writes at most twice the bytes that it frees, though
 //!    a single step may free none.
@@ -72,8 +73,11 @@ impl Blobs {
 
         let (layout, reported) = (self.layout(engine), self.reported());
         let unknown = if self.is_restarted.load(Relaxed) { layout.sum(BlobFile::live) } else { 0 };
-        if reported.max(unknown).max(self.estimate(engine, &layout))
-            >= layout.minimum_gain() / factor
+        let suspected = reported.max(unknown);
+        // The last values of a table must leave the disk too, however small they are.
+        let is_mostly_garbage = suspected > layout.sum(BlobFile::live) / 2;
+        if is_mostly_garbage
+            || suspected.max(self.estimate(engine, &layout)) >= layout.minimum_gain() / factor
         {
             engine.db().compact_range_cf(family, None::<&[u8]>, None::<&[u8]>);
             if has_failed() {

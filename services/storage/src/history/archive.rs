@@ -355,12 +355,6 @@ impl Archive {
         later.map(|(writer, segment)| (writer, segment.first)).collect()
     }
 
-    /// Returns a version up to which no change can be read, even after a power cut.
-    pub(crate) fn durable_start(&self) -> Version {
-        let first = self.durable.all_segments().map(|segment| segment.first).min();
-        first.map_or(Version(u64::MAX), |first| first.minus(1)).max(self.durable.floor)
-    }
-
     pub(crate) fn writer_ranges(&self) -> Arc<WriterRanges> {
         Arc::clone(&self.writer_ranges)
     }

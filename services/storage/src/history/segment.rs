@@ -283,21 +283,54 @@ impl SegmentKeys {
 /// For each value file that the history refers to, the writers and names of the segments whose new values it has.
 pub(crate) type ReferredFiles = BTreeMap<u32, Vec<(Tag, Version)>>;
 
+/// Returns the writer and name of the first segment with a row from a key on. Blocks.
+fn next_segment(store: &dyn Reader, from: &[u8]) -> Result<Option<(Tag, Version)>, StoreError> {
+    let end = tables::end_of(&KeyRange::of_prefix(&Key::from_static(PREFIX)));
+    let row = store.scan(META, from, Some(end.as_bytes()), Direction::Forward, 1)?.pop();
+    let Some((key, _)) = row else { return Ok(None) };
+
+    let (writer, rest) = key[PREFIX.len()..].split_first_chunk().ok_or_else(malformed)?;
+    let first = rest.first_chunk().ok_or_else(malformed)?;
+    Ok(Some((Tag(u32::from_be_bytes(*writer)), Version(u64::from_be_bytes(*first)))))
+}
+
+fn malformed() -> StoreError {
+    damaged("the key of a segment's row is malformed")
+}
+
+/// Calls `visit` with the key and the stub of each reference in the chunks of all segments on disk. Blocks.
+pub(crate) fn visit_references(
+    store: &dyn Reader,
+    visit: &mut dyn FnMut(&Key, &Row),
+) -> Result<(), StoreError> {
+    let mut from = PREFIX.to_vec();
+    while let Some((writer, first)) = next_segment(store, &from)? {
+        let keys = SegmentKeys::new(writer, first);
+        from = [&keys.0[..], &[FILE + 1]].concat();
+
+        let mut rest = Some(keys.chunks_after(Version::ZERO));
+        while let Some(range) = rest {
+            let scanned = tables::scan(store, META, &range, Direction::Forward, tables::SCAN)?;
+            rest = tables::split(&range, &scanned, Direction::Forward).1;
+            for (_, bytes) in &scanned.rows {
+                let chunk = open_chunk(bytes)?;
+                for change in chunk.changes_after(Version::ZERO) {
+                    let RowChange { key, row, previous, .. } = change.to_change();
+                    for stub in row.iter().chain(&previous).filter(|row| row.is_value_omitted()) {
+                        visit(&key, stub);
+                    }
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Reads the file entries of all segments on disk, whichever archive has them. Blocks.
 pub(crate) fn referred_files(store: &dyn Reader) -> Result<ReferredFiles, StoreError> {
-    let malformed = || damaged("the key of a segment's row is malformed");
-    let end = tables::end_of(&KeyRange::of_prefix(&Key::from_static(PREFIX)));
     let mut files = ReferredFiles::new();
     let mut from = PREFIX.to_vec();
-
-    // The first row from a key on names the next segment.
-    while let Some((key, _)) =
-        store.scan(META, &from, Some(end.as_bytes()), Direction::Forward, 1)?.pop()
-    {
-        let (writer, rest) = key[PREFIX.len()..].split_first_chunk().ok_or_else(malformed)?;
-        let writer = Tag(u32::from_be_bytes(*writer));
-        let first = Version(u64::from_be_bytes(*rest.first_chunk().ok_or_else(malformed)?));
-
+    while let Some((writer, first)) = next_segment(store, &from)? {
         let SegmentKeys(segment) = SegmentKeys::new(writer, first);
         let entries = [&segment[..], &[FILE]].concat();
         from = [&segment[..], &[FILE + 1]].concat();

@@ -24,14 +24,13 @@ impl Stream {
         Some(Slices::new(deletion, self.pin()))
     }
 
-    /// Applies a deletion to up to `keys` further keys. Returns true if nothing remains of it. `inline_bytes` must be
-    /// that of the flushes.
-    pub fn apply_slice(&mut self, slices: &mut Slices, keys: usize, inline_bytes: usize) -> bool {
+    /// Applies a deletion to up to `keys` further keys. Returns true if nothing remains of it.
+    pub fn apply_slice(&mut self, slices: &mut Slices, keys: usize) -> bool {
         // A copy has replaced the window.
         if !self.is_pinned_by(&slices.pin) {
             return true;
         }
-        if !self.window.apply_slice(slices, keys, inline_bytes) {
+        if !self.window.apply_slice(slices, keys) {
             return false;
         }
 

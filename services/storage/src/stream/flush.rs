@@ -7,7 +7,7 @@ use plinth_types::{Epoch, KeyRange, RangeSet, Tag, Version};
 use super::history::FlushSpan;
 use super::{Stream, Term};
 use crate::history::archive::Retention;
-use crate::large_values::{self, ValueWriter};
+use crate::large_values::ValueWriter;
 use crate::records::{self, Position};
 use crate::row;
 use crate::tables::{self, USER};
@@ -109,13 +109,13 @@ impl Stream {
         let has_values = self.tag != Tag::SYSTEM;
         let mut batch = Batch::new();
         if has_values {
-            self.values.put(&mut batch, self.tag, &self.window, durable, &changes, writer)?;
+            self.values.put(&mut batch, &self.window, durable, &changes, writer);
         }
 
         // From now on the disk may have lost rows that older reads would need.
         self.history.raise_range_floors(&changes.floors);
         let unread = changes.floors.iter().filter(|_| has_values).map(|it| it.0.clone()).collect();
-        put_rows(&mut batch, self.tag, &self.window, changes, writer)?;
+        put_rows(&mut batch, self.tag, &self.window, changes, writer);
         self.archive_changes(&mut batch, version, writer, retention)?;
 
         match &mut self.copy {
@@ -180,46 +180,30 @@ impl Stream {
     }
 }
 
-/// Adds the net changes of the rows, and removes the replaced large values to which nothing can refer.
+/// Adds the net changes of the rows, whose large values must be in the batch.
 fn put_rows(
     batch: &mut Batch,
     tag: Tag,
     window: &Window,
     changes: Changes,
     writer: ValueWriter<'_>,
-) -> Result<(), RecordError> {
+) {
     let table = tables::table(tag);
-    let system_keys = KeyRange { from: tables::end_of(&KeyRange::user_keys()), to: None };
-    let unreferenced = (table == USER).then_some(system_keys);
-
     for range in &changes.cleared {
         batch.delete_range(table, range.from.0.clone(), tables::end_of(range).0);
-        if let Some(part) = unreferenced.as_ref().and_then(|it| it.intersection(range)) {
-            tables::delete_values(batch, &part);
-        }
     }
 
     let cleared: RangeSet = changes.cleared.iter().collect();
     let rows = changes.rows.into_iter().filter(|it| it.row.is_some() || !cleared.contains(&it.key));
-    for ChangedRow { key, row, replaced_bytes, .. } in rows {
-        // Deleting a value for every small row would double the work.
-        let is_unreferenced = unreferenced.as_ref().is_some_and(|it| it.contains(key.as_bytes()));
-        if is_unreferenced && replaced_bytes.is_none_or(|bytes| bytes > writer.inline_bytes()) {
-            large_values::delete_value(batch, &key);
-        }
+    for ChangedRow { key, row } in rows {
         match row {
             Some(row) if table == USER && writer.separates(&key, &row) => {
-                let place = if is_unreferenced {
-                    writer.put(batch, &key, &row, changes.version)?
-                } else {
-                    window.item_at(&key, changes.version).and_then(Item::place)
-                };
-                assert!(place.is_some() || writer.is_large(&row), "a value was not stored");
+                let place = window.item_at(&key, changes.version).and_then(Item::place);
+                assert!(place.is_some(), "a value was not stored");
                 batch.put(USER, key.0, row::stub(row, place));
             }
             Some(row) => tables::put_row(batch, tag, key, row),
             None => drop(batch.delete(table, key.0)),
         }
     }
-    Ok(())
 }

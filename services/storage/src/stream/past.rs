@@ -192,15 +192,6 @@ impl Stream {
         self.copy.is_none() && self.history.prepare_backfill(is_writing)
     }
 
-    /// Returns the version up to which the history refers to no value that has been replaced.
-    #[must_use]
-    pub fn unreferenced_through(&self) -> Version {
-        if self.copy.is_some() {
-            return Version::ZERO;
-        }
-        self.archive().durable_start().min(self.durable().version)
-    }
-
     /// Returns true if a manual recovery has given up data since `version`. No change reports such a loss, and the
     /// history of an emptied shard looks as if it had never had a key.
     pub(super) fn is_before_loss(&self, version: Version) -> bool {

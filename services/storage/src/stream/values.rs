@@ -2,21 +2,16 @@
 
 use plinth_api::storage::RowChange;
 use plinth_store::Batch;
-use plinth_store::record::RecordError;
-use plinth_types::{Key, KeyRange, Row, Tag, Version};
+use plinth_types::{Key, Row, Version};
 
 use crate::large_values::ValueWriter;
-use crate::large_values::garbage::Replacements;
-use crate::value_keys;
 use crate::window::{Changes, Window};
 
 /// Knows which large values of a tag are stored separately, so that its window and history may refer to them.
 #[derive(Clone, Debug, Default)]
 pub struct ValueRefs {
-    /// The large values that transactions after this version have written are stored under their versions.
+    /// The large values that transactions after this version have written are in files.
     stored_since: Option<Version>,
-    /// The first row that flushes have added to the queue of replaced values, until the collector takes it.
-    replaced_from: Option<Version>,
 }
 
 impl ValueRefs {
@@ -25,58 +20,31 @@ impl ValueRefs {
         self.stored_since = None;
     }
 
-    /// Returns the version of the first row that flushes have added to the queue of replaced values since the last call.
-    pub(crate) fn take_replaced(&mut self) -> Option<Version> {
-        self.replaced_from.take()
-    }
-
     /// Adds to a flush the large values that its transactions have written to users' keys, even those that were replaced
-    /// again, and queues the replaced ones that are not in files. `changes` are those of the window after `durable`.
+    /// again. `changes` are those of the window after `durable`.
     pub(super) fn put(
         &mut self,
         batch: &mut Batch,
-        tag: Tag,
         window: &Window,
         durable: Version,
         changes: &Changes,
         writer: ValueWriter<'_>,
-    ) -> Result<(), RecordError> {
+    ) {
         self.stored_since.get_or_insert(durable);
-
-        let mut replaced = Replacements::default();
-        for (range, version) in &changes.floors {
-            if let Some(range) = range.intersection(&KeyRange::user_keys()) {
-                replaced.add_range(&range, *version);
-            }
+        if changes.longest_value <= writer.always_inline_bytes() {
+            return;
         }
 
-        // Unless a large value was written, only the keys that may have had one need a lookup of their chains.
-        let inline_bytes = writer.always_inline_bytes();
-        let has_large = changes.longest_value > inline_bytes;
-        let rows = changes.rows.iter().filter(|row| {
-            has_large
-                || row.replaces_reference
-                || row.replaced_bytes.is_none_or(|bytes| bytes > inline_bytes)
-        });
-        for key in rows.map(|row| &row.key).filter(|key| !key.is_system()) {
-            let mut previous = None;
+        for key in changes.rows.iter().map(|row| &row.key).filter(|key| !key.is_system()) {
             for item in window.items_between(key, durable, changes.version) {
-                if let Some(previous) = previous {
-                    replaced.add_row(key, previous, item.version);
-                }
                 if let Some(row) = item.row()
                     && item.version > durable
                     && writer.separates(key, row)
                 {
-                    item.set_place(writer.put(batch, key, row, item.version)?);
+                    item.set_place(Some(writer.put(batch, key, row)));
                 }
-                previous = item.row().filter(|row| writer.is_large(row) && item.place().is_none());
             }
         }
-
-        let first_queued = replaced.put(batch, tag, writer)?;
-        self.replaced_from = self.replaced_from.into_iter().chain(first_queued).min();
-        Ok(())
     }
 
     /// Returns a change with references in place of the values that are stored separately, if it has any such value.
@@ -113,10 +81,7 @@ impl ValueRefs {
         version: Version,
         writer: ValueWriter<'_>,
     ) -> Option<Row> {
-        if row.is_value_omitted()
-            || !writer.separates(key, row)
-            || value_keys::version_of(key.as_bytes(), row) == Version::ZERO
-        {
+        if row.is_value_omitted() || !writer.separates(key, row) {
             return None;
         }
         let item = window.item_at(key, version)?;
@@ -124,10 +89,7 @@ impl ValueRefs {
             return None;
         }
 
-        match item.place() {
-            Some(place) if writer.may_refer_to(place) => Some(place.stub(row)),
-            None if writer.is_large(row) => Some(row.clone().limited(0)),
-            _ => None,
-        }
+        let place = item.place()?;
+        writer.may_refer_to(place).then(|| place.stub(row))
     }
 }

@@ -20,7 +20,6 @@ use super::item::Content;
 use super::{Window, chains};
 use crate::pins::WindowPin;
 use crate::tables::{OnDisk, USER};
-use crate::value_files::Place;
 
 /// A deletion that awaits its last slice.
 #[derive(Clone, Debug)]
@@ -106,12 +105,7 @@ impl Window {
     }
 
     /// Applies the oldest deletion to up to `keys` further keys. Returns true if that was its last slice.
-    pub(crate) fn apply_slice(
-        &mut self,
-        slices: &mut Slices,
-        keys: usize,
-        inline_bytes: usize,
-    ) -> bool {
+    pub(crate) fn apply_slice(&mut self, slices: &mut Slices, keys: usize) -> bool {
         let Slices { deletion, rest, lacks_values, changes, .. } = slices;
         let version = deletion.version;
         let range = &deletion.range;
@@ -120,7 +114,7 @@ impl Window {
 
         if let Some(rest) = rest {
             for (key, stored) in rest.by_ref().take(keys) {
-                let previous = self.remove_hidden(&key, stored, version, inline_bytes);
+                let previous = self.remove_hidden(&key, stored, version);
                 let is_previous_lost = previous.is_none();
                 // A later transaction has begun this key's chain, and left its row on disk.
                 if is_previous_lost && !*lacks_values {
@@ -153,13 +147,7 @@ impl Window {
     }
 
     /// Gives a key that was hidden at `version` its chain, and returns its row before that, if it is kept.
-    fn remove_hidden(
-        &mut self,
-        key: &Key,
-        stored: Content,
-        version: Version,
-        inline_bytes: usize,
-    ) -> Option<Row> {
+    fn remove_hidden(&mut self, key: &Key, stored: Content, version: Version) -> Option<Row> {
         // A later write of the key has already put the deletion into its chain.
         if let Some(chain) = self.chains.get(key) {
             return chains::at(chain, version.minus(1)).flatten().cloned();
@@ -169,15 +157,10 @@ impl Window {
         let is_hidden = self.begin_chain(key, stored);
         assert!(is_hidden, "a slice has a key that its deletion does not hide");
 
-        // The flush needs to visit the key only if it must queue a replaced value that is in the table of values.
-        let is_queued = |row: &Row| {
-            Place::of(row).is_none() && (row.is_value_omitted() || row.value.0.len() > inline_bytes)
-        };
+        // The flush need not visit the key.
         let step = self.step_at(version);
         step.flush_bytes += previous.as_ref().map_or(0, |row| row.value.0.len());
-        if !previous.as_ref().is_some_and(is_queued) {
-            step.swept.extend(step.keys.pop());
-        }
+        step.swept.extend(step.keys.pop());
         previous
     }
 }

@@ -206,11 +206,8 @@ async fn index_entries_and_reads(index_interval: u64) -> (usize, usize) {
                 .unwrap();
         }
         replica.stream.advance(truth.end, truth.end, usize::MAX);
-        let flush = replica
-            .stream
-            .flush(usize::MAX, replica.store.writer(usize::MAX), &retention)
-            .unwrap()
-            .unwrap();
+        let flush =
+            replica.stream.flush(usize::MAX, replica.store.writer(), &retention).unwrap().unwrap();
         // The values stay in their rows.
         replica.store.rows().write(flush.batch, Durability::Synced).await.unwrap();
         replica.stream.flushed(usize::MAX);

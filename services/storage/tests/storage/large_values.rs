@@ -1,18 +1,21 @@
-//! The table of large values: each is written once, and deleted once nothing refers to them.
+//! The old table of values: it gains nothing, and loses each value once nothing refers to it.
+
+use std::time::Duration;
 
 use plinth_api::storage::HistoryLimits;
 use plinth_storage::history::archive::Retention;
-use plinth_storage::large_values::garbage::Garbage;
+use plinth_storage::reclaimer::Space;
 use plinth_storage::row;
-use plinth_storage::tables::{USER, VALUES};
+use plinth_storage::tables::{META, USER, VALUES};
 use plinth_storage::value_files::FileLimits;
 use plinth_storage::window::RowBudget;
-use plinth_store::{Batch, Change, Direction, Durability, Reader as _, Store as _};
+use plinth_store::{Batch, Change, Durability, Reader as _, Store as _};
 use plinth_types::{Key, KeyRange, Mutation, Row, Version};
 
-use crate::model::Replica;
+use crate::model::{NO_SPACE, Replica, move_into_table};
 use crate::service::{new_disk, set};
-use crate::truth::{TAG, Truth};
+use crate::truth::Truth;
+use crate::value_files::{AMPLE, LIMITS};
 
 const VALUE_BYTES: usize = 100_000;
 pub(crate) const BUDGET: RowBudget = RowBudget::of(usize::MAX);
@@ -60,7 +63,7 @@ impl Cluster {
         stream.apply(&entry, &stream.unapplied(&entry), &**store, &mut budget).unwrap();
         stream.advance(entry.version, entry.version, 0);
         let retention = Retention::new(self.history, 0);
-        let flush = stream.flush(usize::MAX, store.writer(2 << 10), &retention).unwrap().unwrap();
+        let flush = stream.flush(usize::MAX, store.writer(), &retention).unwrap().unwrap();
         stream.flushed(self.window_bytes);
         flush.batch
     }
@@ -73,91 +76,90 @@ impl Cluster {
         bytes
     }
 
-    pub(crate) async fn stored_values(&mut self) -> usize {
-        while self.replica.collect(3).await {}
-        self.replica.check_values();
-        let rows = self.replica.store.scan(VALUES, b"", None, Direction::Forward, usize::MAX);
-        rows.unwrap().iter().filter(|(_, value)| value.len() > VALUE_BYTES).count()
+    /// Returns a replica whose keys `a`, `b` and `c` have their values in the table, and no history yet.
+    async fn with_table(history_ms: u64) -> Cluster {
+        let mut cluster = Cluster::new(0).await;
+        cluster.commit(["a", "b", "c"].into_iter().flat_map(set_large).collect()).await;
+        move_into_table(&cluster.replica.store, 1_000).await;
+        cluster.history.ms = history_ms;
+        cluster.reopen(LIMITS).await
+    }
+
+    /// Runs several passes over the table, and returns the number of its rows.
+    async fn drain(&mut self, space: Space) -> usize {
+        for _ in 0..6 {
+            tokio::time::advance(Duration::from_hours(1)).await;
+            self.replica.reclaim(space).await;
+            self.replica.check_values();
+        }
+        self.replica.table_rows()
     }
 }
 
-fn set_large(key: &str, letter: &str) -> Vec<Mutation> {
-    set(key, &letter.repeat(VALUE_BYTES))
+fn set_large(key: &str) -> Vec<Mutation> {
+    set(key, &key.repeat(VALUE_BYTES))
 }
 
-#[tokio::test]
-async fn a_value_is_written_once_and_kept_while_the_history_refers_to_it() {
-    let mut cluster = Cluster::new(1_000).await;
-    for letter in ["a", "b", "c"] {
-        assert!(cluster.commit(set_large("key", letter)).await < VALUE_BYTES + 1_000);
+#[tokio::test(start_paused = true)]
+async fn no_value_is_added_to_the_table() {
+    let mut cluster = Cluster::with_files(1_000).await;
+    let row = |changed| Row::new(vec![1; VALUE_BYTES].into(), changed);
+    let system_key = Key::from(&b"\xff/large"[..]);
+    cluster
+        .commit(vec![
+            Mutation::restore("a".into(), row(None)),
+            Mutation::restore("b".into(), row(Some(Version(1)))),
+            Mutation::Set { key: system_key.clone(), value: vec![1; VALUE_BYTES].into() },
+        ])
+        .await;
+
+    assert_eq!(cluster.replica.table_rows(), 0);
+    for key in ["a".into(), "b".into(), system_key] {
+        let stored = cluster.replica.store.get(USER, key.as_bytes()).unwrap().unwrap();
+        assert_eq!(row::decode(stored).unwrap().value.0.len(), VALUE_BYTES);
     }
-    assert!(cluster.commit(vec![Mutation::Clear { key: "key".into() }]).await < 1_000);
-    assert_eq!(cluster.stored_values().await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_moved_value_leaves_the_table_unless_the_history_refers_to_it() {
+    let mut cluster = Cluster::with_table(1_000).await;
+    let before = cluster.replica.stream.version();
+    cluster.commit(set("a", "new")).await;
+    assert_eq!(cluster.drain(AMPLE).await, 1);
+    assert_eq!(cluster.value("b"), Ok(vec![b'b'; VALUE_BYTES]));
+
+    let stream = &cluster.replica.stream;
+    let plan = stream.archived_changes(before).unwrap();
+    let feed = plan.changes(&*cluster.replica.store, &[KeyRange::user_keys()], stream.version());
+    let previous = feed.unwrap().changes[0].previous.clone().unwrap();
+    assert_eq!(previous.value.as_bytes(), vec![b'a'; VALUE_BYTES]);
 
     cluster.history.ms = 0;
     cluster.commit(set("small", "")).await;
-    assert_eq!(cluster.stored_values().await, 0);
+    assert_eq!(cluster.drain(AMPLE).await, 0);
 }
 
-#[tokio::test]
-async fn the_values_of_a_range_that_was_removed_unread_are_deleted_in_steps() {
-    let mut cluster = Cluster::new(0).await;
-    cluster.commit((0..10).flat_map(|it| set_large(&format!("key {it}"), "a")).collect()).await;
-    let mutations = [vec![Mutation::ClearRange(KeyRange::user_keys())], set_large("key 5", "b")];
-    let batch = cluster.apply(mutations.concat(), RowBudget { cleared_keys: 0, ..BUDGET });
-    cluster.replica.store.write(batch, Durability::Synced).await.unwrap();
-    assert_eq!(cluster.stored_values().await, 1);
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_gets_the_deleted_values_of_the_table_and_moves_none() {
+    let mut cluster = Cluster::with_table(0).await;
+    cluster.commit(vec![Mutation::Clear { key: "b".into() }]).await;
+    assert_eq!(cluster.drain(NO_SPACE).await, 2);
+    assert!(cluster.replica.store.rows().data_files().is_empty());
+    assert_eq!(cluster.value("c"), Ok(vec![b'c'; VALUE_BYTES]));
 }
 
-#[tokio::test]
-async fn a_restored_value_survives_the_collection_of_its_earlier_life() {
-    for is_during_collection in [false, true] {
-        let (mut cluster, key) = (Cluster::new(0).await, Key::from("key"));
-        cluster.commit(set_large("key", "a")).await;
-        let row = Row::new("a".repeat(VALUE_BYTES).as_str().into(), Some(cluster.truth.end));
-        cluster.commit(vec![Mutation::Clear { key: key.clone() }]).await;
+#[tokio::test(start_paused = true)]
+async fn a_value_of_level_14_is_moved_and_the_rows_of_the_old_collector_are_deleted() {
+    let mut cluster = Cluster::with_files(0).await;
+    let length = VALUE_BYTES as u32;
+    let whole = row::encode(&Row::new(vec![1; VALUE_BYTES].into(), Some(Version(1))));
+    let stub = [&[33][..], &1_u64.to_be_bytes(), &length.to_be_bytes()].concat();
+    let mut batch = Batch::new();
+    batch.put(USER, "key", stub).put(VALUES, "blob/key", whole.clone());
+    batch.put(VALUES, "written/key", "a stamp").put(META, "replaced/1", "a queue");
+    cluster.replica.store.rows().write(batch, Durability::Synced).await.unwrap();
 
-        let versions = (Version::ZERO, cluster.truth.end);
-        let restore = cluster.apply(vec![Mutation::restore(key, row)], BUDGET);
-        let store = &cluster.replica.store;
-        let read = async {
-            let early = Garbage::read(&**store, TAG, versions, 9);
-            store.write(restore, Durability::Synced).await.unwrap();
-            if is_during_collection { early } else { Garbage::read(&**store, TAG, versions, 9) }
-        };
-        assert_eq!(store.collect(read).await, Ok(None));
-
-        assert!(store.get(USER, b"key").unwrap().is_some());
-        assert_eq!(cluster.stored_values().await, 1);
-    }
-}
-
-#[tokio::test]
-async fn a_restore_into_an_empty_range_stores_its_large_values() {
-    let mut cluster = Cluster::new(0).await;
-    let restore = |(key, bytes): (&str, usize)| {
-        Mutation::restore(key.into(), Row::new(vec![1; bytes].into(), Some(Version(1))))
-    };
-    cluster.commit([("a", 1), ("b", VALUE_BYTES), ("c", 1)].map(restore).into()).await;
-    assert_eq!(cluster.stored_values().await, 1);
-}
-
-#[tokio::test]
-async fn a_value_of_level_14_is_read_and_collected_once_it_is_replaced() {
-    let clear = vec![Mutation::ClearRange(KeyRange::user_keys())];
-    for (mutations, cleared_keys) in [(set("key", "small"), 9), (clear.clone(), 9), (clear, 0)] {
-        let mut cluster = Cluster::new(0).await;
-        let length = VALUE_BYTES as u32;
-        let whole = row::encode(&Row::new(vec![1; VALUE_BYTES].into(), Some(Version(1))));
-        let stub = [&[33][..], &1_u64.to_be_bytes(), &length.to_be_bytes()].concat();
-        let mut batch = Batch::new();
-        batch.put(USER, "key", stub).put(VALUES, "blob/key", whole.clone());
-        cluster.replica.store.rows().write(batch, Durability::Synced).await.unwrap();
-        assert_eq!(cluster.replica.store.get(USER, b"key"), Ok(Some(whole)));
-        assert_eq!(cluster.stored_values().await, 1);
-
-        let batch = cluster.apply(mutations, RowBudget { cleared_keys, ..BUDGET });
-        cluster.replica.store.write(batch, Durability::Synced).await.unwrap();
-        assert_eq!(cluster.stored_values().await, 0);
-    }
+    assert_eq!(cluster.drain(AMPLE).await, 0);
+    assert_eq!(cluster.replica.store.get(USER, b"key"), Ok(Some(whole)));
+    assert_eq!(cluster.replica.store.get(META, b"replaced/1"), Ok(None));
 }

@@ -1,6 +1,6 @@
 //! A stream on a disk that loses power, against a full copy of the data at every version.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,6 @@ use plinth_storage::copy::Copying;
 use plinth_storage::history::archive::Retention;
 use plinth_storage::history::summarizer::Summarizer;
 use plinth_storage::large_values::ValueStore;
-use plinth_storage::large_values::garbage::{self, Garbage};
 use plinth_storage::page::RangePage;
 use plinth_storage::reclaimer::{Reclaimer, Round, Space};
 use plinth_storage::records::{self, Position, TABLES};
@@ -24,7 +23,7 @@ use plinth_storage::row;
 use plinth_storage::stream::{Stream, Unusable, Urgency};
 use plinth_storage::tables::{HEADERS, VALUES};
 use plinth_storage::value_files::{FileLimits, PLACE_BYTES, Place};
-use plinth_storage::value_keys::{STAMPS, UNVERSIONED, VERSIONED};
+use plinth_storage::value_keys;
 use plinth_storage::window::{RowBudget, Slices};
 use plinth_store::{
     Batch, Change, Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned,
@@ -36,14 +35,13 @@ use plinth_types::{
 use proptest::prelude::*;
 
 use crate::truth::{Data, KEYS, TAG, Truth, generation, keys};
+use crate::value_files::AMPLE;
 
 const WINDOW: u64 = 40;
-/// Values have up to a few bytes, so rows often change between the three ways of storing them.
-const INLINE_BYTES: usize = 1;
 const VALUE_LENGTHS: [usize; 4] = [1, 2, PLACE_BYTES + 1, PLACE_BYTES + 4];
 /// A file has two or three values.
 pub(crate) const FILE_LIMITS: FileLimits = FileLimits { value_bytes: 0, file_bytes: 60 };
-/// Puts every large value into the table of values, as format levels 17 to 23 did.
+/// Keeps every value in its row.
 pub(crate) const NO_FILES: FileLimits = FileLimits { value_bytes: usize::MAX, ..FILE_LIMITS };
 /// Makes the reclaimer move values as readily as it can.
 pub(crate) const NO_SPACE: Space = Space {
@@ -139,10 +137,8 @@ enum Op {
     PowerLoss,
     /// So many milliseconds pass.
     Wait(u64),
-    /// The storage restarts, and puts later values into files.
-    UseFiles,
-    /// Up to so many replaced values are deleted.
-    Collect(usize),
+    /// An earlier release puts the values into its table, and the storage restarts.
+    UseTable,
     /// A round of the reclaimer. If it takes longer than so many milliseconds, the machine loses power.
     Reclaim(u64),
     /// A large deletion reads its rows, or applies a slice.
@@ -178,8 +174,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (0..4_usize, any::<bool>()).prop_map(|(dropped, heard)| Op::Recover(dropped, heard)),
         1 => Just(Op::PowerLoss),
         1 => (0..700_u64).prop_map(Op::Wait),
-        1 => Just(Op::UseFiles),
-        2 => (1..4_usize).prop_map(Op::Collect),
+        1 => Just(Op::UseTable),
         4 => (0..40_u64).prop_map(Op::Reclaim),
         4 => Just(Op::Slice),
     ]
@@ -196,6 +191,20 @@ impl Random for Seeded {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
+}
+
+/// Stores the current values of more than `inline_bytes` as format levels 17 to 23 did.
+pub(crate) async fn move_into_table(store: &ValueStore, inline_bytes: usize) {
+    let rows = store.scan(records::USER, b"", None, Direction::Forward, usize::MAX).unwrap();
+    let mut batch = Batch::new();
+    for (key, whole) in rows {
+        let row = row::decode(whole.clone()).unwrap();
+        if row.value_bytes() > inline_bytes {
+            let name = value_keys::versioned(&key, row.changed.unwrap_or_default());
+            batch.put(VALUES, name, whole).put(records::USER, key, row::stub(row, None));
+        }
+    }
+    store.write(batch, Durability::Synced).await.unwrap();
 }
 
 /// The storage.
@@ -219,7 +228,7 @@ impl Replica {
 
     pub(crate) async fn open_with(disk: SimulatedDisk, file_limits: FileLimits) -> Replica {
         let store = disk.open(Path::new("/data"), &TABLES).await.unwrap();
-        let store = Arc::new(ValueStore::open(store, INLINE_BYTES, file_limits).unwrap());
+        let store = Arc::new(ValueStore::open(store, file_limits).unwrap());
         let mut found = records::read(&*store).unwrap();
         let durable = found.tags.get(&TAG).copied().unwrap_or_default();
         let mut stream = match found.copies.get(&TAG) {
@@ -317,7 +326,7 @@ impl Replica {
     /// Reads the rows of a large deletion, or applies it to one key. Returns false if no deletion is due.
     pub(crate) fn slice(&mut self) -> bool {
         if let Some(slices) = &mut self.slices {
-            if self.stream.apply_slice(slices, 1, INLINE_BYTES) {
+            if self.stream.apply_slice(slices, 1) {
                 self.slices = None;
             }
             return true;
@@ -357,9 +366,7 @@ impl Replica {
                 assert!(oldest > self.stream.archive().floor(), "a refusal names the old floor");
             }
         }
-        if let Some(flush) =
-            self.stream.flush(limit, self.store.writer(INLINE_BYTES), &retention).unwrap()
-        {
+        if let Some(flush) = self.stream.flush(limit, self.store.writer(), &retention).unwrap() {
             for change in &flush.batch.0 {
                 // Except for the removal of all history, no expiry covers an earlier one.
                 if let Change::DeleteRange(records::META, from, to) = change
@@ -381,29 +388,16 @@ impl Replica {
         }
     }
 
-    /// Deletes some of the values that the collector may delete. Returns true if more remain in the queue.
-    pub(crate) async fn collect(&mut self, limit: usize) -> bool {
-        let through = self.stream.unreferenced_through();
-        self.stream.refuse_reads_below(through);
-        let read = async { Garbage::read(&*self.store, TAG, (Version::ZERO, through), limit) };
-        self.store.collect(read).await.unwrap().is_some_and(|next| next <= through)
-    }
-
-    /// Checks that each stub on disk has its value, and that there is no other unless it is queued for deletion.
+    /// Checks that each stub on disk has its value.
     pub(crate) fn check_values(&self) {
         let all =
             |table| self.store.scan(table, b"", None, Direction::Forward, usize::MAX).unwrap();
         assert_eq!(all(records::USER).len(), all(HEADERS).len());
+    }
 
-        let stubs = all(HEADERS).into_iter().map(|(_, stored)| row::decode(stored).unwrap());
-        let values = |prefix| all(VALUES).iter().filter(|(key, _)| key.starts_with(prefix)).count();
-        assert_eq!(values(VERSIONED), values(STAMPS));
-        if garbage::queues(&*self.store).unwrap().is_empty() {
-            assert_eq!(
-                values(VERSIONED) + values(UNVERSIONED),
-                stubs.filter(|row| row.is_value_omitted() && Place::of(row).is_none()).count()
-            );
-        }
+    /// Returns the number of rows in the table of values.
+    pub(crate) fn table_rows(&self) -> usize {
+        self.store.scan(VALUES, b"", None, Direction::Forward, usize::MAX).unwrap().len()
     }
 
     pub(crate) fn check(&self, truth: &Truth) {
@@ -484,14 +478,18 @@ async fn run(ops: Vec<Op>, seed: u64, row_fields_from: u64) {
                 }
             }
             Op::Slice => _ = replica.slice(),
-            Op::UseFiles => {
-                replica.file_limits = FILE_LIMITS;
+            Op::UseTable => {
+                replica.flushed().await;
+                move_into_table(&replica.store, 1).await;
                 replica = replica.lose_power(&truth, &random).await;
             }
-            Op::Collect(limit) => drop(replica.collect(limit).await),
             Op::Wait(ms) => replica.now_ms += ms,
             Op::Reclaim(ms) => {
-                let round = replica.reclaim(NO_SPACE);
+                // The old table pauses between its passes, and moves nothing on a full disk.
+                if replica.table_rows() > 0 {
+                    tokio::time::advance(Duration::from_secs(10)).await;
+                }
+                let round = replica.reclaim(if ms.is_multiple_of(3) { AMPLE } else { NO_SPACE });
                 if tokio::time::timeout(Duration::from_millis(ms), round).await.is_err() {
                     replica = replica.lose_power(&truth, &random).await;
                 }
@@ -526,15 +524,14 @@ async fn check_end(mut replica: Replica, mut truth: Truth) {
     replica.now_ms += 10_000;
     replica.flush(1_000);
     replica.flushed().await;
-    while replica.collect(2).await {}
-    assert_eq!(garbage::queues(&*replica.store).unwrap(), BTreeMap::new());
-    let ample = Space { spare_bytes: u64::MAX, is_short: false, ..NO_SPACE };
     for round in 0.. {
-        assert!(round < 10, "the reclaimer does not come to rest");
-        if replica.reclaim(ample).await.is_finished {
+        assert!(round < 16, "the reclaimer does not come to rest");
+        tokio::time::advance(Duration::from_hours(1)).await;
+        if replica.reclaim(AMPLE).await.is_finished {
             break;
         }
     }
+    assert_eq!(replica.table_rows(), 0);
     let files = replica.store.rows().data_files();
     assert!(files.len() <= replica.live_files().len() + 2, "only the unsealed files may be unused");
     replica.check(&truth);

@@ -98,7 +98,7 @@ impl Restarted {
         let store = disk.open(Path::new(STORE), &TABLES).await.unwrap();
         let probe =
             Arc::new(Probe { store, unreadable: Mutex::default(), written: Mutex::default() });
-        let store = ValueStore::open(probe.clone(), usize::MAX, LIMITS).unwrap();
+        let store = ValueStore::open(probe.clone(), LIMITS).unwrap();
         let reclaimer = Reclaimer::new(Arc::new(store), Runtime::real());
 
         let mut restarted = Restarted { disk, probe, reclaimer };

@@ -62,7 +62,7 @@ impl Cluster {
         }
     }
 
-    fn value(&self, key: &str) -> Result<Vec<u8>, StoreError> {
+    pub(crate) fn value(&self, key: &str) -> Result<Vec<u8>, StoreError> {
         let row = OnDisk { store: &*self.replica.store, table: USER }.get(key.as_bytes())?;
         Ok(row.unwrap().value.as_bytes().to_vec())
     }
@@ -106,19 +106,15 @@ async fn disk_use_levels_off_and_cold_values_are_moved_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_range_that_is_removed_unread_frees_its_files_and_the_values_of_level_23() {
-    let mut cluster = Cluster::new(0).await;
-    cluster.commit(set_sized("old", "o", 100_001)).await;
-    let mut cluster = cluster.reopen(LIMITS).await;
+async fn a_range_that_is_removed_unread_frees_its_files() {
+    let mut cluster = Cluster::with_files(0).await;
     cluster.commit((0..99).flat_map(|it| set_sized(&format!("{it}"), "a", 3_000)).collect()).await;
-    assert_eq!(cluster.stored_values().await, 1);
 
     let clear = vec![Mutation::ClearRange(KeyRange::user_keys())];
     let batch = cluster.apply(clear, RowBudget { cleared_keys: 0, ..BUDGET });
     cluster.replica.store.write(batch, Durability::Synced).await.unwrap();
     cluster.reclaim().await;
     assert_eq!(cluster.file_bytes(), 0);
-    assert_eq!(cluster.stored_values().await, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -327,7 +327,7 @@ async fn the_history_in_golden_directories_is_readable() -> Outcome {
         let (at, _) = golden::unpack(&golden::of_level(level), directory.path())?;
         // These limits matter only to writes.
         let limits = FileLimits { value_bytes: usize::MAX, file_bytes: 0 };
-        let store = ValueStore::open(open_rows(&at, "node-1").await?, usize::MAX, limits)?;
+        let store = ValueStore::open(open_rows(&at, "node-1").await?, limits)?;
         let found = records::read(&store)?;
 
         // The first round wrote this key before any split, so every shard has inherited that change.

@@ -151,10 +151,6 @@ controls! {
     kept_history {
         a_storage_that_keeps_no_history: "storage.keeps_no_history" by ["history_is_kept"];
     }
-    large_values {
-        a_storage_that_deletes_values_which_its_history_needs:
-            "storage.collects_early" by ["replicas_are_identical"];
-    }
     value_files {
         a_storage_that_writes_rows_before_their_values:
             "storage.rows_before_values" by ["replicas_are_identical"];

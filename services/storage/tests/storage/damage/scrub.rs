@@ -12,7 +12,8 @@ use plinth_storage::history::archive::Retention;
 use plinth_storage::large_values::ValueStore;
 use plinth_storage::stream::Stream;
 use plinth_storage::tables::{META, TABLES, VALUES};
-use plinth_storage::value_keys::{STAMPS, VERSIONED};
+use plinth_storage::value_files::FileLimits;
+use plinth_storage::value_keys::VERSIONED;
 use plinth_storage::window::RowBudget;
 use plinth_storage::{Limits, records};
 use plinth_store::data_files::FILES;
@@ -20,7 +21,7 @@ use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk, Store
 use plinth_types::{Epoch, Mutation, Version};
 
 use crate::fixture::{Log, generation};
-use crate::model::NO_FILES;
+use crate::model::move_into_table;
 use crate::service::{Running, USER, assignment, new_disk, read, set, start_assigned, start_with};
 
 const STORE: &str = "/data/storage-1/store";
@@ -77,12 +78,13 @@ enum Harm {
     FailReads,
 }
 
-/// Applies three transactions to a stopped storage as format levels 17 to 23 did, which kept values
-/// in chunks and in the table of values.
-async fn store_without_files(disk: &SimulatedDisk, log: &Log, assigned: &Assignment) {
+/// Applies three transactions to a stopped storage. Their small values stay in the chunks, and the
+/// large ones that they replace are in the table of values.
+async fn store_old_history(disk: &SimulatedDisk, log: &Log, assigned: &Assignment) {
     let Limits { inline_bytes, index_interval, .. } = limits();
     let rows = disk.open(Path::new(STORE), &TABLES).await.unwrap();
-    let store = ValueStore::open(rows, inline_bytes, NO_FILES).unwrap();
+    let file_limits = FileLimits { value_bytes: inline_bytes, ..limits().file_limits() };
+    let store = ValueStore::open(rows, file_limits).unwrap();
     let mut found = records::read(&store).unwrap();
     let archive = found.archives.remove(&USER).unwrap();
     let mut stream = Stream::restore(USER, found.tags[&USER]).with_archive(archive);
@@ -91,16 +93,17 @@ async fn store_without_files(disk: &SimulatedDisk, log: &Log, assigned: &Assignm
 
     let retention = Retention { index_interval, ..Retention::new(LONG, Runtime::real().unix_ms()) };
     for number in 0..3 {
+        move_into_table(&store, inline_bytes).await;
         let version = log.push(USER, transaction(number));
         let entry = log.held.borrow().entries.last().unwrap().clone();
         log.commit();
 
         let mut budget = RowBudget::of(usize::MAX);
         stream.apply(&entry, &stream.unapplied(&entry), &store, &mut budget).unwrap();
-        stream.advance(version, version, usize::MAX);
-        let flush = stream.flush(usize::MAX, store.writer(inline_bytes), &retention).unwrap();
+        stream.advance(version, version, 0);
+        let flush = stream.flush(usize::MAX, store.writer(), &retention).unwrap();
         store.write(flush.unwrap().batch, Durability::Synced).await.unwrap();
-        stream.flushed(usize::MAX);
+        stream.flushed(0);
     }
 }
 
@@ -109,7 +112,7 @@ async fn expect_damage(table: Table, prefix: &[u8], position: usize, harm: Harm)
     let (disk, log, assigned, storage) = start(LONG).await;
     drop(storage);
     disk.process_crash();
-    store_without_files(&disk, &log, &assigned).await;
+    store_old_history(&disk, &log, &assigned).await;
 
     let storage = start_assigned(&disk, limits(), &assigned).await;
     assert!(scrub(&storage, 1).await.unwrap() > 10);
@@ -216,14 +219,6 @@ async fn a_missing_or_short_file_with_a_current_value_is_reported_without_a_pass
         tokio::time::timeout(Duration::from_secs(10), reported).await.unwrap();
     };
     tokio::join!(expect_report(true), expect_report(false));
-}
-
-#[tokio::test]
-async fn damage_in_stamps_and_queues_is_found() {
-    tokio::join!(
-        expect_damage(VALUES, STAMPS, 0, Harm::Garble),
-        expect_damage(META, b"replaced/", 0, Harm::FailReads),
-    );
 }
 
 #[tokio::test]
