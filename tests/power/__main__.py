@@ -9,6 +9,10 @@ recordings a storage is wiped first. The power is then cut during its rebuild, a
 In others, the history is short, and clients overwrite large values until every storage has filled a value file, moved
 its live values and removed it. That takes about half a minute. Most cuts are close to a file's creation or removal.
 
+Two kinds of recording give a new cluster a fault to overcome, which it must also do after each cut. In `repair`, every
+replica has flipped bytes in live values, and a read or the replica check starts their repair. In `reserve`, the disk
+is full, and a deletion frees space so that writes resume.
+
 In the remaining ones, one log is frozen for a while, so that commits reach only the other two. The power may be cut
 then, or while that log catches up. In half of those rounds one node also loses its whole disk. Every acknowledged
 commit must survive even that.
@@ -31,11 +35,12 @@ from pathlib import Path
 
 from harness import CheckError
 
+from .cluster import UnreadableError
 from .disk import FORMAT
 from .trial import Options, Trial
 
 ISOLATED = "PLINTH_POWER_ISOLATED"
-PHASES = ["load", "lag", "files", "recovery", "rebuild", "first"]
+PHASES = ["load", "lag", "files", "repair", "reserve", "recovery", "rebuild", "first"]
 SIOCSIFFLAGS, IFF_UP = 0x8914, 1
 
 
@@ -96,7 +101,7 @@ def main() -> int:
         trial.run()
         print(f"power: {trial.report.summary()}", flush=True)
         return 1 if trial.report.failures() else 0
-    except (RuntimeError, CheckError) as error:
+    except (RuntimeError, CheckError, UnreadableError) as error:
         print(f"power: {error}", file=sys.stderr)
         return 1
     finally:

@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import http.client
+import json
 import os
 import re
 import shutil
@@ -22,6 +23,7 @@ ANSWER_WITHIN = 20
 READ_WITHIN = 30
 # The directories of the storages that are wiped and rebuilt.
 REBUILT = "node-3/storage-*/"
+VALUE_FILES = "node-*/storage-*/**/*.data"
 # A rebuild has begun about this many seconds before a poll shows it.
 POLL_MARGIN = 0.1
 
@@ -142,6 +144,18 @@ class Cluster(harness.Cluster):
         """The status and the body of an answer, on a connection of its own."""
         with contextlib.closing(self.connect()) as connection:
             return ask(connection, method, path, body)
+
+    def store(self, rows: Mapping[str, str]) -> None:
+        """Writes rows in one transaction, which is repeated until it is acknowledged."""
+        body = json.dumps({"mutations": [{"set": {"key": key, "value": value}} for key, value in rows.items()]})
+
+        def is_acknowledged() -> bool:
+            return self.request("POST", "/v1/transactions", body)[0] < 300
+
+        harness.wait_for("a transaction commits", is_acknowledged, READY_WITHIN, ignoring=UNANSWERED)
+
+    def value_files(self) -> list[Path]:
+        return list(self.directory.glob(VALUE_FILES))
 
     def rows(self, start: str, end: str) -> dict[str, str]:
         """All rows of a range to which nobody writes, so its pages may come from different versions."""

@@ -12,8 +12,8 @@ SOURCE = Path(__file__).with_name("recorder.c")
 # Three nodes write some 300 MB before a round ends. The image has holes where nothing was written.
 SIZE = 4 << 30
 FORMAT = {
-    # Nothing is left to be done in the background.
-    "ext4": ["mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0"],
+    # Nothing is left to be done in the background, and root gets no more space than the file system reports.
+    "ext4": ["mkfs.ext4", "-q", "-m", "0", "-E", "lazy_itable_init=0,lazy_journal_init=0"],
     "xfs": ["mkfs.xfs", "-q"],
 }
 
@@ -52,11 +52,11 @@ class Disk:
         flags = run("pkg-config", "--cflags", "--libs", "fuse3").split()
         run("cc", "-O2", "-o", self.server, SOURCE, *flags)
 
-    def format(self) -> None:
+    def format(self, size: int = SIZE) -> None:
         """Makes it an empty file system."""
         self.image.unlink(missing_ok=True)
         with self.image.open("wb") as file:
-            file.truncate(SIZE)
+            file.truncate(size)
         run(*FORMAT[self.filesystem], self.image)
 
     def on(self, trace: Path, flush_microseconds: int) -> None:

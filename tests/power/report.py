@@ -13,7 +13,7 @@ class Round:
 
     number: int
     filesystem: str
-    cut_during: str  # load, lag, files, recovery, rebuild, first: the start of a new cluster
+    cut_during: str  # load, lag, files, repair, reserve, recovery, rebuild, first: the start of a new cluster
     loss: str
     blocks_lost: int
     blocks_written: int
@@ -22,6 +22,8 @@ class Round:
     missed: int = 0  # of those requests, the ones that were acknowledged while that log was frozen
     lost_node: str | None = None  # whose whole disk is lost too
     removed_files: int | None = None  # value files that were filled, emptied by a move and removed before the cut
+    fault: str | None = None  # that the cluster was overcoming at the cut
+    healed_s: float | None = None  # how long that took after the start
     ready_s: float | None = None
     keys: int = 0
     complaints: list[str] = field(default_factory=list)
@@ -36,10 +38,14 @@ class Round:
             what += f", {self.lagging_log} missed {self.missed} requests"
         if self.removed_files is not None:
             what += f", {self.removed_files} value files removed"
+        if self.fault:
+            what += f", {self.fault}"
         if self.lost_node:
             what += f", the disk of {self.lost_node} is lost"
 
         ready = "not ready" if self.ready_s is None else f"ready after {self.ready_s:.2f} s"
+        if self.healed_s is not None:
+            ready += f", healed {self.healed_s:.2f} s later"
         if self.failure:
             details = "".join(f"\n    {detail}" for detail in [*self.details[:8], *self.complaints[:8]])
             return f"{what}: {ready}: FAILED, {self.failure}{details}\n    kept in {self.kept}"

@@ -6,6 +6,7 @@ import unittest
 from collections import Counter
 from pathlib import Path
 
+from . import repair
 from .check import wrong
 from .lag import Lag
 from .trace import BLOCK, EVENT, FLUSH, Loss, Trace
@@ -118,6 +119,34 @@ class LaggingLog(unittest.TestCase):
         lost = Counter(self.lag.choose_lost_node(nodes, dice) for _ in range(1000))
         self.assertEqual(set(lost), {None, *nodes})
         self.assertLess(2 * lost["node-2"], min(lost["node-1"], lost["node-3"]))
+
+
+class Damage(unittest.TestCase):
+    nodes = ("node-1", "node-2", "node-3")
+
+    def test_every_node_is_damaged_and_every_value_keeps_a_copy(self) -> None:
+        for seed in range(100):
+            damage = repair.choose_damage(self.nodes, random.Random(seed))
+            self.assertEqual({node for node, _ in damage}, set(self.nodes))
+            self.assertLess(max(Counter(number for _, number in damage).values()), len(self.nodes))
+
+    def test_a_flipped_copy_is_missing_until_a_file_of_its_node_has_it_again(self) -> None:
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        content = b"\0\1".join(repair.value(number).encode() for number in range(3))
+        files = [directory / node / "storage-1/store/1.data" for node in self.nodes]
+        for path in files:
+            path.parent.mkdir(parents=True)
+            path.write_bytes(content)
+        copies = [(node, number) for node in self.nodes for number in range(3)]
+
+        damage = {("node-1", 0), ("node-2", 0), ("node-2", 2)}
+        repair.flip_bytes(directory, damage, random.Random(1))
+        flipped = [sum(old != new for old, new in zip(content, path.read_bytes(), strict=True)) for path in files]
+        self.assertEqual(flipped, [1, 2, 0])
+        self.assertEqual(repair.missing(directory, copies), damage)
+
+        files[1].with_name("2.data").write_text(repair.value(0))
+        self.assertEqual(repair.missing(directory, copies), damage - {("node-2", 0)})
 
 
 if __name__ == "__main__":

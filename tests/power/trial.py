@@ -8,19 +8,25 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import require
+from harness import CheckError, require
 
 from . import check
 from .cluster import Cluster, UnreadableError
-from .disk import Disk
+from .disk import SIZE, Disk
+from .healing import Healing
 from .lag import Lag
+from .repair import Repair, damage_values
 from .report import Report, Round
+from .reserve import DISK_BYTES, Shortage, exhaust_space
 from .trace import Loss, Trace
 from .value_files import Turnover, turn_over
 from .workload import END, PREFIX, Range, State, load
 
 FLUSH_MICROSECONDS = [0, 500, 2_000, 5_000]
-# How many recordings begin with the first start of a cluster.
+# The faults that a new cluster must overcome by itself, and the share of the recordings that have one.
+FAULTS = {Repair.kind: damage_values, Shortage.kind: exhaust_space}
+HEALINGS = 0.2
+# How many of the others begin with the first start of a cluster.
 NEW_DISKS = 0.25
 # The share of the other recordings in which a node has lost its storage, which is rebuilt under the load.
 REBUILDS = 0.4
@@ -29,7 +35,7 @@ TURNOVERS = 0.25
 # The shares of the rounds that cut the power under load, and of those that do so while a log lags.
 LOAD_CUTS = 0.75
 LAG_CUTS = 0.6
-# The share of the cuts in a turnover of value files that are close to the creation or removal of one.
+# The share of the cuts in a turnover or a healing that are close to a repair, or to a value file's creation or removal.
 AIMED_CUTS = 0.7
 # Of what earlier recordings have written so many ranges stay.
 KEPT_RANGES = 10
@@ -63,9 +69,10 @@ class Recording:
     began: float
     ready: float
     ended: float
-    rebuild: tuple[float, float] | None  # the start and the end of the copy to a new storage
-    lag: Lag | None  # it ends the recording
-    turnover: Turnover | None  # it takes the place of the usual load
+    rebuild: tuple[float, float] | None = None  # the start and the end of the copy to a new storage
+    lag: Lag | None = None  # it ends the recording
+    turnover: Turnover | None = None  # it takes the place of the usual load
+    healing: Healing | None = None  # likewise
 
     def phase(self, kind: str) -> tuple[float, float]:
         if self.rebuild and kind == "rebuild":
@@ -74,6 +81,8 @@ class Recording:
             return self.lag.frozen, self.ended
         if self.turnover and kind == "files":
             return self.turnover.began, self.ended
+        if self.healing and kind == self.healing.kind:
+            return self.healing.began, self.ended
         if kind == "load":
             return self.ready, self.lag.frozen if self.lag else self.ended
         return self.began, self.ready
@@ -94,12 +103,18 @@ class Trial:
 
         end = time.monotonic() + self.options.limit
         while len(self.report.rounds) < self.options.rounds and time.monotonic() < end:
-            recording = self.record()
+            try:
+                fault = self.choose_fault()
+                recording = self.record_healing(fault) if fault else self.record()
+            except (CheckError, UnreadableError) as error:
+                raise RuntimeError(f"before any cut: {error}; logs are in {self.keep_logs('recording')}") from error
+
             left = min(self.options.states, self.options.rounds - len(self.report.rounds))
             for number in range(left):
                 if time.monotonic() >= end:
                     break
-                self.round(recording, goes_on=number == left - 1)
+                # No other recording could use the full disk.
+                self.round(recording, goes_on=number == left - 1 and fault != Shortage.kind)
             recording.trace.close()
 
     def fill(self) -> None:
@@ -116,6 +131,27 @@ class Trial:
 
     def flush_time(self) -> int:
         return self.dice.choice(FLUSH_MICROSECONDS)
+
+    def choose_fault(self) -> str | None:
+        only = self.options.only
+        if only:
+            return only if only in FAULTS else None
+        return self.dice.choice(list(FAULTS)) if self.dice.random() < HEALINGS else None
+
+    def record_healing(self, fault: str) -> Recording:
+        """Starts a new cluster, and has it overcome one of the `FAULTS`."""
+        self.ranges = None
+        self.disk.format(DISK_BYTES if fault == Shortage.kind else SIZE)
+        trace = self.work / "recorded"
+        self.disk.on(trace, self.flush_time())
+        began = time.monotonic()
+        require(self.cluster.start() is not None, "a new cluster does not become ready")
+        ready = time.monotonic()
+
+        ranges, healing = FAULTS[fault](self.cluster, f"{len(self.report.rounds):04}", self.dice)
+        ended = time.monotonic()
+        self.off()
+        return Recording(Trace(trace), ranges, "first", began, ready, ended, healing=healing)
 
     def record(self) -> Recording:
         """Starts the cluster where the last round has left it, or a new one, and has it written to."""
@@ -183,6 +219,8 @@ class Trial:
             return "rebuild"
         if recording.turnover:
             return "files"
+        if recording.healing:
+            return recording.healing.kind
         if only:
             return only if only in ("load", "lag") else recording.start
         if self.dice.random() >= LOAD_CUTS:
@@ -194,8 +232,10 @@ class Trial:
         else the disk is put back."""
         trace, kind = recording.trace, self.choose_phase(recording)
         moments = trace.moments(*recording.phase(kind))
-        if recording.turnover and self.dice.random() < AIMED_CUTS:
-            moments = trace.moments(*recording.turnover.choose_period(self.dice)) or moments
+        target = recording.turnover or recording.healing
+        if target and self.dice.random() < AIMED_CUTS:
+            start, end = target.choose_period(self.dice)
+            moments = trace.moments(max(start, target.began), end) or moments
         # Much is lost only where much was not flushed, which is rare.
         moment = max(self.dice.choices(moments, k=self.dice.choice([1, 4])), key=trace.since_flush)
         cut, loss = trace.cut_time(moment), Loss.choose(self.dice)
@@ -204,12 +244,14 @@ class Trial:
         one.acknowledged = check.acknowledged(recording.ranges, recording.began, cut)
         if recording.turnover:
             one.removed_files = recording.turnover.removed_before(cut)
+        if recording.healing:
+            one.fault = recording.healing.fault
         if recording.lag and kind == "lag":
             one.lagging_log, one.missed = recording.lag.log, recording.lag.missed(recording.ranges, cut)
             one.lost_node = recording.lag.choose_lost_node(self.cluster.names, self.dice)
 
         before = self.disk.patch(trace, state)
-        found = self.start(one, recording.ranges, cut)
+        found = self.start(one, recording, cut)
         if goes_on and found is not None:
             self.ranges = [Range(prefix, rows) for prefix, rows in found.items() if rows]
         else:
@@ -221,8 +263,9 @@ class Trial:
             self.disk.write(before)
         self.report.add(one)
 
-    def start(self, one: Round, ranges: list[Range], cut: float) -> dict[str, State] | None:
+    def start(self, one: Round, recording: Recording, cut: float) -> dict[str, State] | None:
         """Starts the cluster and looks at all that it holds. Answers that, if it is right."""
+        ranges = recording.ranges
         self.disk.on(self.work / "trace", self.flush_time())
         try:
             if one.lost_node:
@@ -236,18 +279,32 @@ class Trial:
             if one.details:
                 one.failure = f"{len(one.details)} keys are lost or invented"
                 return None
-            compares = one.cut_during in ("rebuild", "files") or one.lost_node
+            if recording.healing:
+                began = time.monotonic()
+                recording.healing.await_end(self.cluster, rows)
+                one.healed_s = time.monotonic() - began
+                require(self.cluster.rows(PREFIX, END) == recording.healing.remaining(rows), "healing changed a key")
+
+            compares = one.cut_during in ("rebuild", "files", Shortage.kind) or one.lost_node
             if compares and (failure := self.cluster.verify_replicas()):
                 one.failure = failure
                 return None
-            return check.split(rows, ranges)[0] if self.serves(one) else None
+            # Near the reserve, moves may stop writes again for a moment. Their resumption has been checked above.
+            serves = one.cut_during == Shortage.kind or self.serves(one)
+            return check.split(rows, ranges)[0] if serves else None
+        except CheckError as error:
+            one.failure = str(error)
+            return None
         except (OSError, http.client.HTTPException, UnreadableError) as error:
             one.failure = f"it is ready and does not answer: {error!r}"
             return None
         finally:
             one.complaints = self.cluster.complaints()
             if one.failure:
-                self.keep_logs(one)
+                kept = self.keep_logs(str(one.number))
+                if one.lost_node:
+                    (kept / LOST_NODE).write_text(one.lost_node)
+                one.kept = str(kept)
             self.off()
 
     def serves(self, one: Round) -> bool:
@@ -259,16 +316,14 @@ class Trial:
             one.failure = f"a write or a read does not work: {written}, {read}"
         return one.failure is None
 
-    def keep_logs(self, one: Round) -> None:
-        kept = self.work / "kept" / f"{self.options.filesystem}-{self.options.seed}-{one.number}"
+    def keep_logs(self, name: str) -> Path:
+        kept = self.work / "kept" / f"{self.options.filesystem}-{self.options.seed}-{name}"
         shutil.rmtree(kept, ignore_errors=True)
         kept.mkdir(parents=True)
         shutil.copy(self.cluster.log, kept)
         for path in self.cluster.directory.glob("node-*/*.log"):
             shutil.copy(path, kept / f"{path.parent.name}-{path.name}")
-        if one.lost_node:
-            (kept / LOST_NODE).write_text(one.lost_node)
-        one.kept = str(kept)
+        return kept
 
     def keep(self, one: Round) -> None:
         """Keeps the disk as it was before the start that failed."""

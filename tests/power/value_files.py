@@ -40,17 +40,14 @@ def turn_over(cluster: Cluster, name: str, dice: random.Random) -> tuple[list[Ra
     """Overwrites values until each node has removed a file of them. The history stays short for the cluster's life."""
     cluster.run("config", "set", f"history_ms={HISTORY_MS}")
 
-    def list_files() -> set[Path]:
-        return set(cluster.directory.glob("node-*/storage-*/**/*.data"))
-
     turnover = Turnover(time.monotonic(), [], [])
-    earlier = list_files()
+    earlier = set(cluster.value_files())
     known: set[Path] = set()
     nodes: set[str] = set()
 
     def all_have_removed() -> bool:
         nonlocal known
-        files, now = list_files() - earlier, time.monotonic()
+        files, now = set(cluster.value_files()) - earlier, time.monotonic()
         turnover.created.extend(now for _ in files - known)
         turnover.removed.extend(now for _ in known - files)
         nodes.update(path.relative_to(cluster.directory).parts[0] for path in known - files)
