@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-helm test-alerts test-connections test-snapshot test-standby test-absence test-large test-model bench cost profile scale release package test-package
+  test-kubernetes test-helm test-alerts test-connections test-snapshot test-standby test-absence test-space test-large test-model bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -179,6 +179,13 @@ test-absence: DISK_MIB ?= 2048
 test-absence: setup ## keep a node away on disks that are 60 % full, and let it return as another fails
 	$(if $(EXECUTABLE),,$(BUILD))
 	tools/isolate unshare --mount $(PYTHON) -m absence $(or $(EXECUTABLE),$(PLINTH)) --minutes $(MINUTES) --disk-mib $(DISK_MIB)
+
+test-space: MEGABYTES ?= 100
+test-space: TURNOVERS ?= 9
+test-space: setup ## overwrite a fixed set of values, and show where the use of space settles
+	$(if $(EXECUTABLE),,$(BUILD))
+	@$(PYTHON) -m doctest tests/space.py
+	tools/isolate $(PYTHON) -m space $(or $(EXECUTABLE),$(PLINTH)) --megabytes $(MEGABYTES) --turnovers $(TURNOVERS)
 
 MEMORY_MIB ?= 1024
 test-large: KEYS ?= 20000000
