@@ -77,7 +77,7 @@ struct Entry {
     node: NodeId,
     reason: String,
     is_excluded: bool,
-    /// True if the node was running at its last test, and did not pass.
+    /// True if the node was running at its last test, and did not pass or was still held.
     is_impaired: bool,
     exclusions: u32,
     /// The epochs that the node has ended by a timeout. Each was a false alarm, unless the node turns out to be down.
@@ -181,6 +181,9 @@ impl NodeFaults {
             until: now,
         };
         entry.until += entry.probation();
+        if let Some(earlier) = self.remembered(node, now).filter(|earlier| earlier.is_excluded) {
+            entry.until = entry.until.max(earlier.until);
+        }
 
         self.forget(node);
         self.0.push(entry);
@@ -196,6 +199,14 @@ impl NodeFaults {
         entry.exclusions = entry.exclusions.saturating_add(1);
         entry.until = now + entry.probation();
         self.0.push(entry);
+    }
+
+    /// Keeps an excluded node out until this time, unless it goes down. This is for a fault that a single test can miss.
+    pub fn hold(&mut self, node: &NodeId, until: Duration) {
+        let entry = self.0.iter_mut().find(|entry| entry.node == *node && entry.is_excluded);
+        if let Some(entry) = entry {
+            entry.until = entry.until.max(until);
+        }
     }
 
     /// Readmits a node without a probation. Its relapses and timeouts are remembered as usual.
@@ -252,9 +263,11 @@ impl NodeFaults {
         let probation = entry.probation();
         match result {
             TestResult::Passed if entry.until <= now => entry.readmit(now),
-            TestResult::Passed => {}
+            TestResult::Passed => entry.is_impaired = entry.until > now + probation,
             TestResult::Down => (entry.timeouts, entry.until) = (0, now + probation),
-            TestResult::Failed(reason) => (entry.reason, entry.until) = (reason, now + probation),
+            TestResult::Failed(reason) => {
+                (entry.reason, entry.until) = (reason, entry.until.max(now + probation));
+            }
             TestResult::Slow(reason) => {
                 (entry.reason, entry.until) = (reason, entry.until.max(now + PROBATIONS[0]));
             }
@@ -372,6 +385,19 @@ mod tests {
             assert_eq!(faults.impaired().count(), usize::from(is_impaired));
             assert_eq!(pass_tests(&mut faults, &mut now), seconds);
         }
+    }
+
+    #[test]
+    fn a_held_node_stays_excluded_and_named_although_it_passes() {
+        let (mut faults, mut now) = (NodeFaults::default(), Duration::ZERO);
+        faults.exclude(&node(1), "it responds slowly".to_owned(), now);
+        faults.hold(&node(1), 20 * SECOND);
+        faults = NodeFaults::inherit(&faults.hand_over(now), now);
+        faults.exclude(&node(1), "it was silent".to_owned(), now);
+
+        faults.tested(&node(1), TestResult::Passed, now);
+        assert_eq!(faults.describe(&BTreeSet::new()).len(), 1);
+        assert_eq!(pass_tests(&mut faults, &mut now), 20);
     }
 
     fn time_out(faults: &mut NodeFaults, number: u32) {

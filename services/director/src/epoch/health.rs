@@ -37,6 +37,12 @@ pub(crate) fn slow_sync(nodes: &Registry, node: &NodeId, ms: u64) -> String {
     starvation(nodes, node).map_or_else(|| format!("its log took {ms} ms to sync"), starved)
 }
 
+/// Returns the reason to exclude a node that keeps pausing.
+pub(crate) fn paused(nodes: &Registry, node: &NodeId, ms: u64) -> String {
+    let unexplained = || format!("it responds slowly (its pauses add {ms} ms to a request)");
+    starvation(nodes, node).map_or_else(unexplained, starved)
+}
+
 /// Returns the nodes that could run a log of the next epoch.
 pub(crate) fn running(nodes: &Registry) -> BTreeSet<&NodeId> {
     let has_logs =
@@ -89,6 +95,11 @@ impl NodeHealth {
     /// Records that an excluded node has ended another epoch, which lengthens its probation.
     pub(crate) fn exclude_again(&self, node: &NodeId) {
         self.faults.lock().exclude_again(node, self.origin.elapsed());
+    }
+
+    /// Keeps an excluded node out for at least this long, unless it goes down.
+    pub(crate) fn hold(&self, node: &NodeId, time: Duration) {
+        self.faults.lock().hold(node, self.origin.elapsed() + time);
     }
 
     pub(crate) fn readmit(&self, node: &NodeId) {

@@ -10,7 +10,7 @@ use plinth_api::{Nothing, log};
 use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use tokio::time::{Instant, timeout};
 
-use super::syncs::SLOW_MS;
+use super::delays::SLOW_MS;
 use crate::config::{PROBE_LIMIT, SUSPECT_PROBE_LIMIT};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::{Evidence, Fatal};

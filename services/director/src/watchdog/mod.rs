@@ -1,16 +1,16 @@
 //! Supplies the evidence about the nodes' health, and keeps the coordinators informed of it.
 //!
 //! [`blame()`] names the node that has ended an epoch, or whose log has failed. While an epoch lasts, tasks test the excluded
-//! nodes and look for lost packets, for starved nodes, and for slow disks that commits wait for.
+//! nodes and look for lost packets, and for nodes that delay commits.
 //! The rules are in [`plinth_api::node_faults`].
 
 mod blame;
+mod delays;
 mod exchange;
 mod isolation;
 mod packets;
 mod probation;
-mod processors;
-mod syncs;
+mod rounds;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,38 +18,33 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::handover::has_role;
-use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult};
+use plinth_api::node_faults::{FaultsReport, REPORT_FAULTS, TestResult, max_avoided};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
+use self::delays::{Delays, PAUSE_MS};
 use self::exchange::Proposal;
-use self::probation::Outcome;
-use self::processors::{Exclusions, Throttling, is_confirmed, is_far_behind};
-use self::syncs::Syncs;
+use self::probation::{Exclusions, Outcome, PAUSE_HOLD};
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::{slow_sync, starved};
+use crate::epoch::health::{paused, running, slow_sync};
 use crate::epoch::plan::Plan;
 
 pub(crate) use self::blame::blame;
 
 const PERIOD: Duration = Duration::from_secs(1);
 const PACKETS_PERIOD: Duration = Duration::from_millis(500);
-const PROCESSORS_PERIOD: Duration = Duration::from_millis(250);
+/// The quota at or below which a node cannot carry commits at all.
+const TINY_MILLICORES: u32 = 100;
 
 /// Starts the tasks that run until the epoch ends.
 pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     let scope = ctx.service.scope();
     drop(scope.spawn("watchdog", patrol(ctx.clone(), current.clone())));
     drop(scope.spawn("testing packets", watch_packets(ctx.clone(), current.clone())));
-
-    // A simulated node has no machine to measure.
-    if ctx.service.runtime().is_real() {
-        drop(scope.spawn("watching processors", watch_processors(ctx.clone(), current.clone())));
-    }
 }
 
 /// Starts the tasks that a recovery needs. A leader that is elected during it must learn the nodes' faults too.
@@ -65,18 +60,31 @@ pub(crate) fn start_with_recovery(ctx: &EpochContext) {
 async fn patrol(ctx: EpochContext, current: CurrentPlan) {
     let mut exclusions = Exclusions::default();
     let mut proposal = Proposal::default();
+    let mut delays = Delays::default();
+    let mut offset_ms = 0;
     loop {
-        sleep(ctx.service.runtime().until_tick(PERIOD)).await;
+        // The offset varies, or a node that pauses in step with the rounds could always be found running.
+        offset_ms = (offset_ms + 77) % 200;
+        let wait = ctx.service.runtime().until_tick(PERIOD) + Duration::from_millis(offset_ms);
+        let began = Instant::now();
+        sleep(wait).await;
+        let lateness = began.elapsed().saturating_sub(wait);
+
         let plan = Arc::clone(&current.borrow());
-        let syncs = Syncs::of(&ctx, &plan).await;
-        if let Some((log, ms)) = syncs.persistently_slow().filter(|_| !plan.layout().majority)
+        let round = rounds::measure(&ctx, &plan, lateness).await;
+        delays.record(&ctx.service.service().node, round);
+        if let Some(end) = leave_pausing_node(&ctx, &plan, &delays, lateness) {
+            return ctx.fail(end);
+        }
+        if let Some((log, ms)) = delays.slow_log().filter(|_| !plan.layout().majority)
             && should_leave(&ctx, &plan, &log.node, slow_sync(&ctx.nodes(), &log.node, ms))
         {
             ctx.mark("director.leaves_slow_disk");
             return ctx.fail(Fatal::of(log, format_args!("takes {ms} ms or more for each sync")));
         }
-        let outcomes = test_excluded(&ctx, &plan, &syncs, &mut exclusions).await;
-        if let Some(end) = exchange::consider(&ctx, &plan, &syncs, &outcomes, &mut proposal).await {
+        let outcomes = test_excluded(&ctx, &plan, &delays, &mut exclusions).await;
+        if let Some(end) = exchange::consider(&ctx, &plan, &delays, &outcomes, &mut proposal).await
+        {
             return ctx.fail(end);
         }
     }
@@ -114,26 +122,39 @@ pub(crate) async fn first_narrow_node(ctx: &EpochContext, plan: &Plan) -> Fatal 
     }
 }
 
-async fn watch_processors(ctx: EpochContext, current: CurrentPlan) {
-    let mut throttling = Throttling::default();
-    loop {
-        sleep(ctx.service.runtime().until_tick(PROCESSORS_PERIOD)).await;
-        let (plan, nodes) = (Arc::clone(&current.borrow()), ctx.nodes());
-        let own = throttling.measure(Instant::now(), plinth_os::cpu_quota());
-        let own = own.map(|figures| (&ctx.service.service().node, figures));
-        let reported = nodes.nodes().filter_map(|report| Some((&report.node, report.resources?)));
-        let reported = reported.filter(|(_, figures)| is_confirmed(*figures));
-
-        for (node, figures) in own.into_iter().chain(reported) {
-            if is_far_behind(&nodes, node, figures)
-                && depends_on(&plan, node)
-                && should_leave(&ctx, &plan, node, starved(figures.cpu_wait_percent))
-            {
-                let reason = format!("{node} is short of processor time");
-                return ctx.fail(Fatal::new(reason).blaming([node]));
-            }
-        }
+/// Excludes a node whose pauses delay commits, and returns the end of the epoch if the next one would be faster.
+fn leave_pausing_node(
+    ctx: &EpochContext,
+    plan: &Plan,
+    delays: &Delays,
+    lateness: Duration,
+) -> Option<Fatal> {
+    // The move must not bring back a node that is excluded already.
+    let nodes = ctx.nodes();
+    let running = running(&nodes);
+    let excluded = ctx.health.excluded().iter().filter(|node| running.contains(node)).count();
+    if excluded >= max_avoided(running.len()) {
+        return None;
     }
+
+    // One pause is proof enough if the director's own quota is tiny. A simulated node has no quota.
+    let (own, lateness_ms) = (&ctx.service.service().node, lateness.as_millis() as u64);
+    let mut pausing = delays.pausing();
+    if lateness_ms >= PAUSE_MS
+        && ctx.service.runtime().is_real()
+        && let Some(quota) = plinth_os::cpu_quota()
+        && quota.millicores <= TINY_MILLICORES
+        && rounds::has_better_peers(&nodes, own, quota.millicores)
+    {
+        pausing.push((own, lateness_ms));
+    }
+
+    let (node, ms) = pausing.into_iter().find(|(node, _)| depends_on(plan, node))?;
+    let reason = paused(&nodes, node, ms);
+    let end = Fatal::new(format!("{node} delays commits, because {reason}")).blaming([node]);
+    let is_left = should_leave(ctx, plan, node, reason);
+    ctx.health.hold(node, PAUSE_HOLD);
+    is_left.then_some(end)
 }
 
 /// Returns true if the epoch's commits wait for a service on this node.
@@ -158,7 +179,7 @@ fn should_leave(ctx: &EpochContext, plan: &Plan, node: &NodeId, reason: String) 
 async fn test_excluded(
     ctx: &EpochContext,
     plan: &Plan,
-    syncs: &Syncs,
+    delays: &Delays,
     exclusions: &mut Exclusions,
 ) -> BTreeMap<NodeId, Outcome> {
     let excluded = ctx.health.excluded();
@@ -172,7 +193,7 @@ async fn test_excluded(
         }
 
         // A starved node can pass the tests, and would then hold up the recovery that brings its log back.
-        let outcome = probation::test(ctx, plan, &node, syncs).await;
+        let outcome = probation::test(ctx, plan, &node, delays).await;
         if outcome.result == TestResult::Passed && exclusions.awaits_figures(&node, Instant::now())
         {
             return None;

@@ -10,7 +10,7 @@ use plinth_test_simulation::{Fate, Shape, User};
 use plinth_types::NodeId;
 
 use crate::testbed::Testbed;
-use crate::trial::{Fault, NEAR, Role, Trial, bound, ms};
+use crate::trial::{Fault, NEAR, Role, Trial, bound, gaps, ms};
 
 const KEEPS_TIMEOUTS: &str = "director.keeps_timeouts";
 const IGNORES_BACKLOG: &str = "commit_proxy.ignores_backlog";
@@ -70,6 +70,35 @@ fn late_heartbeats_of_the_directors_node_alone_lengthen_no_timeout() {
     trial.inject(Fault::Frozen);
     trial.testbed.pass(ms(3_000));
     assert!(trial.pauses()[0] <= bound(Role::Director, Fault::Frozen, NEAR), "{}", trial.account());
+}
+
+/// Lets the victim's packets pass for 15 ms in every 165, for 20 s. Returns the median gap between the commits of the last 4 s.
+fn stutter(trial: &mut Trial) -> Duration {
+    for _ in 0..120 {
+        trial.set_frozen(true);
+        trial.testbed.pass(ms(150));
+        trial.set_frozen(false);
+        trial.testbed.pass(ms(15));
+    }
+
+    let now = trial.testbed.sim.elapsed();
+    let gaps = gaps(&trial.commits, now.saturating_sub(ms(4_000)), now);
+    gaps[gaps.len() / 2]
+}
+
+#[test]
+fn commits_avoid_a_stuttering_director_until_its_node_recovers() {
+    let mut trial = start(Role::Director, None);
+    stutter(&mut trial);
+    for _ in 0..2 {
+        let gap = stutter(&mut trial);
+        assert!(gap < ms(60), "{gap:?}; {}", trial.account());
+    }
+    assert_eq!(trial.recoveries().len(), 1, "{}", trial.account());
+    assert_eq!(trial.impairments().len(), 1, "{}", trial.account());
+
+    trial.testbed.pass(ms(40_000));
+    assert_eq!(trial.impairments(), Vec::<String>::new());
 }
 
 /// Commits 1 MB while every log needs longer than `peer_timeout_ms` for that much. Counts the recoveries.

@@ -20,9 +20,8 @@ use tokio::time::Instant;
 
 use self::choice::Exchange;
 pub(super) use self::choice::Proposal;
-use super::probation::Outcome;
-use super::processors::REPORT_DELAY;
-use super::syncs::Syncs;
+use super::delays::Delays;
+use super::probation::{Outcome, REPORT_DELAY};
 use crate::config::{HEAVY_BACKLOG_BYTES, PROBE_LIMIT};
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
@@ -34,11 +33,11 @@ use crate::epoch::standby::probe_log;
 pub(super) async fn consider(
     ctx: &EpochContext,
     plan: &Plan,
-    syncs: &Syncs,
+    delays: &Delays,
     outcomes: &BTreeMap<NodeId, Outcome>,
     proposal: &mut Proposal,
 ) -> Option<Fatal> {
-    let slow = syncs.persistently_slow();
+    let slow = delays.slow_log();
     let exchange = match slow.and_then(|(log, _)| find(ctx, &log.node, outcomes)) {
         Some(exchange) if is_worthwhile(ctx, plan, &exchange).await => Some(exchange),
         _ => None,
