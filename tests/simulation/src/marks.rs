@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 163] = [
+pub const ALL: [&str; 162] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",

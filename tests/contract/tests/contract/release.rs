@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 /// The deliberate breaks since 0.5.0. The changelog has the upgrade step of each.
-const BREAKS: [&str; 10] = [
+const BREAKS: [&str; 4] = [
     // A backup refuses a URL that has only other clusters' backups, instead of reporting them.
     "PUT /v1/backup response.other_cluster",
     // Removing the last user no longer opens the cluster, which was the subject of this warning.
