@@ -98,15 +98,17 @@ pub struct Round {
     pub garbage_bytes: u64,
     /// The part of `garbage_bytes` in files that the history refers to.
     pub referred_garbage_bytes: u64,
-    /// True if any file has garbage, including those that take appends.
+    /// True if any file has garbage, including those that take appends, or if the old table may.
     pub has_garbage: bool,
     /// True while a file is overdue for its rewriting and removal, and no history keeps it.
+    /// Also true until a requested pass over the old table has ended.
     pub has_overdue_files: bool,
     /// A current value that the last census has found missing or corrupt.
     pub damage: Option<StoreError>,
     /// The time that it took to search the history.
     pub search_time: Duration,
-    /// True if another round would do nothing until a row is written, or the disk fills up.
+    /// True if another round would do nothing until a row is written, the disk fills up, or a
+    /// pause of the old table ends.
     pub is_finished: bool,
 }
 
@@ -163,8 +165,9 @@ impl Reclaimer {
         Reclaimer { room, ..self }
     }
 
-    /// Makes all files overdue in which the next round finds garbage.
+    /// Makes all files overdue in which the next round finds garbage, and the old table too.
     pub fn defragment(&mut self) {
+        self.old_table.defragment();
         self.must_defragment = true;
     }
 
@@ -256,12 +259,12 @@ impl Reclaimer {
             kept,
             garbage_bytes: self.census.garbage_where(|_| true),
             referred_garbage_bytes: self.census.garbage_where(|file| referred.contains_key(&file)),
-            has_garbage: !self.deadlines.is_empty(),
-            has_overdue_files,
+            has_garbage: !self.deadlines.is_empty() || !self.old_table.is_finished(),
+            has_overdue_files: has_overdue_files || self.old_table.is_overdue(),
             damage: self.census.damage(),
             search_time,
             is_finished: self.emptied.is_empty()
-                && self.old_table.is_finished()
+                && self.old_table.is_idle(space)
                 && referred.is_empty()
                 && self.census.sources(&referred, limits, u64::MAX, space).is_empty(),
         })

@@ -31,7 +31,7 @@ use crate::tables::{self, HEADERS, USER, VALUES};
 const STEP_BYTES: u64 = 128 << 20;
 /// The pause between two passes is this many times the work of the first, within the bounds below.
 const PAUSE_FACTOR: u32 = 50;
-/// Also the pause after a failure, and between two passes while space is short.
+/// Also the pause after a failure, and between two passes while space is short or a caller waits.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(10);
 const LONGEST_PAUSE: Duration = Duration::from_hours(1);
 
@@ -63,7 +63,12 @@ pub(super) struct OldTable {
     unused: Values,
     /// The time that this pass has worked.
     work_time: Duration,
-    paused_until: Instant,
+    /// The start and the length of the latest pause.
+    pause: (Instant, Duration),
+    /// True if this pass has skipped values after a failure.
+    has_failed: bool,
+    /// True from a request to defragment until the end of a pass that has not failed.
+    is_overdue: bool,
     /// The most spare bytes so far. Moves leave half of them, because the engine returns the space
     /// of the table late.
     peak_spare_bytes: u64,
@@ -80,7 +85,9 @@ impl OldTable {
             unread: Vec::new(),
             unused: Values::new(),
             work_time: Duration::ZERO,
-            paused_until: Instant::now(),
+            pause: (Instant::now(), Duration::ZERO),
+            has_failed: false,
+            is_overdue: false,
             peak_spare_bytes: 0,
             is_assigned: false,
         }
@@ -88,6 +95,31 @@ impl OldTable {
 
     pub(super) fn is_finished(&self) -> bool {
         matches!(self.stage, Stage::Finished)
+    }
+
+    /// Returns true if [`OldTable::run`] would do nothing now. A shortage cuts a long pause short.
+    pub(super) fn is_idle(&self, space: Space) -> bool {
+        let (since, length) = self.pause;
+        let is_urgent = space.is_short || self.is_overdue;
+        let length = if is_urgent { length.min(SHORTEST_PAUSE) } else { length };
+        self.is_finished() || since.elapsed() < length
+    }
+
+    /// Begins a pass at once. The running one may have passed a value before its deletion.
+    pub(super) fn defragment(&mut self) {
+        self.is_overdue = true;
+        self.pause = (Instant::now(), Duration::ZERO);
+        self.begin_pass();
+    }
+
+    /// Returns true while a value may remain that was unused at [`OldTable::defragment`].
+    pub(super) fn is_overdue(&self) -> bool {
+        self.is_overdue && !self.is_finished()
+    }
+
+    fn begin_pass(&mut self) {
+        self.unread = value_table::value_ranges().into();
+        self.has_failed = false;
     }
 
     /// Waits for the references in memory, as [`super::Reclaimer::release`] does for files.
@@ -128,10 +160,11 @@ impl OldTable {
     /// Does the work on disk that is due. Only a failed write is an error, so that trouble with the
     /// table never delays the removal of files.
     pub(super) async fn run(&mut self, space: Space) -> Result<(), StoreError> {
-        let began = Instant::now();
-        if began < self.paused_until {
+        if self.is_idle(space) {
             return Ok(());
         }
+
+        let began = Instant::now();
         let result = match self.stage {
             Stage::Reading => self.read_step(space).await,
             Stage::Released => self.delete_unused().await,
@@ -142,13 +175,14 @@ impl OldTable {
         match result {
             Err(error @ (StoreError::Full { .. } | StoreError::Corrupt { .. })) => {
                 tracing::warn!(%error, "cannot empty the old table of values; retrying");
-                self.paused_until = Instant::now() + SHORTEST_PAUSE;
+                self.has_failed = true;
+                self.pause = (Instant::now(), SHORTEST_PAUSE);
             }
             Err(error) => return Err(error),
             Ok(()) if self.unread.is_empty() && matches!(self.stage, Stage::Reading) => {
-                let longest = if space.is_short { SHORTEST_PAUSE } else { LONGEST_PAUSE };
+                self.is_overdue &= self.has_failed;
                 let pause = std::mem::take(&mut self.work_time) * PAUSE_FACTOR;
-                self.paused_until = Instant::now() + pause.clamp(SHORTEST_PAUSE, longest);
+                self.pause = (Instant::now(), pause.clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
             }
             Ok(()) => {}
         }
@@ -165,10 +199,10 @@ impl OldTable {
                 self.stage = Stage::Finished;
                 return Ok(());
             }
-            if !self.is_assigned {
+            if !self.is_assigned && !self.is_overdue {
                 return Ok(());
             }
-            self.unread = value_table::value_ranges().into();
+            self.begin_pass();
         }
 
         self.peak_spare_bytes = self.peak_spare_bytes.max(space.spare_bytes);

@@ -163,3 +163,22 @@ async fn a_value_of_level_14_is_moved_and_the_rows_of_the_old_collector_are_dele
     assert_eq!(cluster.replica.store.get(USER, b"key"), Ok(Some(whole)));
     assert_eq!(cluster.replica.store.get(META, b"replaced/1"), Ok(None));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_defragmentation_waits_for_the_deleted_values_of_the_table() {
+    // Without space for a move, the first pass leaves all values in the table.
+    let mut cluster = Cluster::with_table(0).await;
+    let round = cluster.replica.reclaim(NO_SPACE).await;
+    assert!(round.is_finished, "the rounds continue during the pause");
+    assert!(round.has_garbage, "no round follows the pause");
+
+    cluster.commit(vec![Mutation::Clear { key: "b".into() }]).await;
+    cluster.replica.reclaimer.defragment();
+    for round in 0.. {
+        assert!(round < 10, "the table stays overdue");
+        if !cluster.replica.reclaim(NO_SPACE).await.has_overdue_files {
+            break;
+        }
+    }
+    assert_eq!(cluster.replica.table_rows(), 2);
+}
