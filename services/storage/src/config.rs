@@ -41,9 +41,7 @@ pub struct Limits {
     pub flush_delay: Duration,
     /// Bytes made durable at a time, about.
     pub flush_bytes: usize,
-    /// Longer values are stored apart from their keys, even if `filed_bytes` is higher.
-    pub inline_bytes: usize,
-    /// Values that exceed this or `inline_bytes` are appended to files.
+    /// Longer values are appended to files.
     pub filed_bytes: usize,
     /// The size of such a file, about.
     pub value_file_bytes: u32,
@@ -88,8 +86,7 @@ impl Limits {
     /// Returns the limits of the value files.
     #[must_use]
     pub fn file_limits(&self) -> FileLimits {
-        let value_bytes = self.filed_bytes.min(self.inline_bytes);
-        FileLimits { value_bytes, file_bytes: self.value_file_bytes }
+        FileLimits { value_bytes: self.filed_bytes, file_bytes: self.value_file_bytes }
     }
 }
 
@@ -105,7 +102,6 @@ impl Default for Limits {
             response_bytes: 32 << 20,
             flush_delay: Duration::from_millis(250),
             flush_bytes: 16 << 20,
-            inline_bytes: 2 << 10,
             filed_bytes: 256,
             value_file_bytes: 32 << 20,
             index_interval: 8,

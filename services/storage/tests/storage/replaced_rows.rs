@@ -17,12 +17,7 @@ fn name(number: usize) -> Key {
 
 /// Returns limits with a small window, under which even long values stay in their rows and count towards the budget.
 fn inline_values() -> Limits {
-    Limits {
-        window_bytes: 1 << 20,
-        inline_bytes: usize::MAX,
-        filed_bytes: usize::MAX,
-        ..Limits::default()
-    }
+    Limits { window_bytes: 1 << 20, filed_bytes: usize::MAX, ..Limits::default() }
 }
 
 /// Returns a storage whose keys are only on disk, and their version.

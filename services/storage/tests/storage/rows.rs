@@ -59,7 +59,7 @@ async fn stored(
 
 /// Returns limits that leave every value in its row, as stores of the levels below 14 have them.
 fn inline() -> Limits {
-    Limits { inline_bytes: usize::MAX, filed_bytes: usize::MAX, ..Limits::default() }
+    Limits { filed_bytes: usize::MAX, ..Limits::default() }
 }
 
 async fn commit(log: &Log, storage: &Running, mutations: Vec<Mutation>) -> Version {

@@ -125,7 +125,6 @@ fn quiet_watch_after_merge(control: Option<&'static str>) -> u16 {
     let parameters = Parameters { replication: 1, history_ms: 100_000, ..Parameters::default() };
     let mut shape = Shape { parameters, ..Shape::default() };
     // Only values that are in the history itself make it large.
-    shape.tuning.storage.inline_bytes = usize::MAX;
     shape.tuning.storage.filed_bytes = usize::MAX;
     let status = Rc::new(Cell::new(0));
     let outcome = Rc::clone(&status);

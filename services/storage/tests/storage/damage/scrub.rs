@@ -81,7 +81,8 @@ enum Harm {
 /// Applies three transactions to a stopped storage. Their small values stay in the chunks, and the
 /// large ones that they replace are in the table of values.
 async fn store_old_history(disk: &SimulatedDisk, log: &Log, assigned: &Assignment) {
-    let Limits { inline_bytes, index_interval, .. } = limits();
+    let inline_bytes = 2 << 10;
+    let index_interval = limits().index_interval;
     let rows = disk.open(Path::new(STORE), &TABLES).await.unwrap();
     let file_limits = FileLimits { value_bytes: inline_bytes, ..limits().file_limits() };
     let store = ValueStore::open(rows, file_limits).unwrap();
