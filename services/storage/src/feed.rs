@@ -27,7 +27,7 @@ use crate::command::{KeyWait, refuse, respond};
 use crate::env::Env;
 use crate::faults;
 use crate::history::resumption::Resumption;
-use crate::read::damage::twice_if_corrupt;
+use crate::read::damage::{changes_before_damage, twice_if_corrupt};
 use crate::refusal::Refusal;
 use crate::row;
 use crate::shards::Shards;
@@ -294,7 +294,8 @@ impl Feed {
             let result = match skipped.filter(|version| *version > request.after) {
                 Some(version) => Ok(Some(RowChanges { version, ..RowChanges::default() })),
                 None => {
-                    twice_if_corrupt(|| plan.changes(store, &request.ranges, through)).map(Some)
+                    let read = |last| plan.changes(store, &request.ranges, last);
+                    changes_before_damage(request.after, through, read).map(Some)
                 }
             };
             Box::new(ArchivedChanges { request, filter, reply, resumption: None, result })

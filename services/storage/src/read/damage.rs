@@ -7,10 +7,10 @@
 //! Clients give up on data that is marked as corrupt, so both reads must have found corruption. Any
 //! other error, such as too many open files, may pass.
 
-use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeContent, RangeRead};
+use plinth_api::storage::{ROW_RESPONSE_BYTES, RangeContent, RangeRead, RowChanges};
 use plinth_service::Reply;
 use plinth_store::{Direction, Reader, StoreError, Table};
-use plinth_types::{Key, KeyRange};
+use plinth_types::{Key, KeyRange, Version};
 
 use crate::command::refuse;
 use crate::delivery::Delivery;
@@ -33,6 +33,37 @@ pub(crate) fn twice_if_corrupt<T>(
         Err(StoreError::Corrupt { .. }) => read(),
         result => result,
     }
+}
+
+/// Reads the changes after a version, and returns fewer if there is damage among them. `read` takes
+/// the last version to include.
+///
+/// Only damage in the first changed version is an error. Replicas that have damage in different
+/// versions would otherwise all refuse the same page, and the client would take it for lost.
+pub(crate) fn changes_before_damage(
+    after: Version,
+    through: Version,
+    read: impl Fn(Version) -> Result<RowChanges, StoreError>,
+) -> Result<RowChanges, StoreError> {
+    let damage = match twice_if_corrupt(|| read(through)) {
+        Err(error @ StoreError::Corrupt { .. }) => error,
+        result => return result,
+    };
+
+    let (mut unchanged, mut corrupt) = (after, through);
+    while unchanged.plus(1) < corrupt {
+        let middle = Version(unchanged.0.midpoint(corrupt.0));
+        match read(middle) {
+            // The part ends at a commit, because `middle` may lie between two epochs.
+            Ok(part) => match part.changes.iter().map(|change| change.version).max() {
+                Some(version) => return Ok(RowChanges { version, ..part }),
+                None => unchanged = middle,
+            },
+            Err(StoreError::Corrupt { .. }) => corrupt = middle,
+            Err(error) => return Err(error),
+        }
+    }
+    Err(damage)
 }
 
 /// Records the error for the director's next poll, and responds once the key has been searched for.
@@ -135,6 +166,7 @@ fn search_range(
 
 #[cfg(test)]
 mod tests {
+    use plinth_api::storage::RowChange;
     use plinth_service::Failure;
 
     use super::*;
@@ -146,6 +178,32 @@ mod tests {
         for content in [RangeContent::Count, rows(0), rows(1_999)] {
             assert!(!wants_value(content, 2_000), "{content:?}");
         }
+    }
+
+    #[test]
+    fn the_changes_before_a_damaged_one_are_served() {
+        // The version 700 has an intact change, and 701 a damaged one.
+        let read_after = |after| {
+            changes_before_damage(Version(after), Version(1_000_000), |through| {
+                if through >= Version(701) {
+                    return Err(StoreError::Corrupt { path: "file".into(), detail: "sum".into() });
+                }
+                let changes =
+                    Vec::from_iter((after < 700 && through.0 >= 700).then(|| RowChange {
+                        version: Version(700),
+                        key: Key::from("a"),
+                        row: None,
+                        previous: None,
+                        is_previous_lost: true,
+                        to: None,
+                    }));
+                Ok(RowChanges { version: through, changes, ..RowChanges::default() })
+            })
+        };
+
+        let part = read_after(5).unwrap();
+        assert_eq!((part.version, part.changes.len()), (Version(700), 1));
+        assert!(matches!(read_after(700), Err(StoreError::Corrupt { .. })));
     }
 
     #[test]
