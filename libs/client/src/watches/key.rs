@@ -141,7 +141,9 @@ impl KeyWatcher {
         // A read asks every replica, and is refused if none has a good copy.
         let deadline = Deadline::after(deadline.left().min(CHECK_INTERVAL));
         match self.reads.fresh.strict(key, u32::MAX, deadline).await {
-            Err(lost @ ClientError::Refused(_)) => Err(lost),
+            Err(ClientError::Refused(problem)) if problem.code == ErrorCode::Damaged => {
+                Err(ClientError::Refused(problem))
+            }
             _ => Ok(reason),
         }
     }
