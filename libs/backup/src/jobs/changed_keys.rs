@@ -85,7 +85,10 @@ impl ChangedKeys {
                     }
                     self.through = self.through.max(page.version);
                 }
-                Err(error) if is_history_gone(&error) => {
+                // Any key may have changed in history that is gone, or that no replica can read.
+                Err(ClientError::Refused(problem))
+                    if matches!(problem.code, ErrorCode::HistoryGone | ErrorCode::Damaged) =>
+                {
                     let start = env.topology()?.history_start(version);
                     if self.through < start {
                         self.floor = start;
