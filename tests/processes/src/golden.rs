@@ -434,7 +434,7 @@ fn write(
     Ok(())
 }
 
-/// Removes what the processes have said: it is long, and nothing reads it.
+/// Removes the processes' output and the ballast, which are large and which nothing reads.
 fn without_output(directory: &Path) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
@@ -447,7 +447,7 @@ fn without_output(directory: &Path) -> anyhow::Result<()> {
         let name = name.to_string_lossy();
         // A worker's output is named for it; RocksDB's write-ahead logs are numbers.
         let is_output = name.ends_with(".log") && name.contains('-');
-        if is_output || name.starts_with("LOG") {
+        if is_output || name.starts_with("LOG") || name == ".plinth-ballast" {
             std::fs::remove_file(&path)?;
         }
     }
