@@ -9,10 +9,10 @@
 //! | below the *working space*, and no longer falling | shrinks until that much is free |
 //! | above twice the reserve | grows, to the working space or half of the node's data |
 //!
-//! The working space is less than the reserve, so the freed bytes admit no new data. Growth ends
-//! far above the reserve, so it stops no commit.
+//! The working space is less than the reserve, so the freed bytes admit no new data, unless several
+//! nodes free them on one disk. Growth ends far above the reserve, so it stops no commit.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,32 +64,45 @@ struct Ballast {
 impl Ballast {
     /// Resizes the ballast, and returns the free bytes from before that, if they are known.
     async fn check(&self, previous_free: u64, may_grow: bool) -> Option<u64> {
-        let ballast = self.clone();
-        self.runtime.unblock(move || ballast.resize(previous_free, may_grow)).await
+        let Ballast { runtime, disk, directory } = self.clone();
+        let work = move || resize(&runtime, &*disk, &directory, previous_free, may_grow);
+        self.runtime.unblock(work).await
+    }
+}
+
+fn resize(
+    runtime: &Runtime,
+    disk: &dyn Disk,
+    directory: &Path,
+    previous_free: u64,
+    may_grow: bool,
+) -> Option<u64> {
+    let space = runtime.disk_space(directory)?;
+    let space = DiskSpace { free_bytes: space.free, total_bytes: space.total };
+    let held = disk.ballast(directory);
+
+    let mut bytes = shrunk(held, space, previous_free);
+    if may_grow && bytes == held && held < working_bytes(space) {
+        bytes = grown(held, space, disk.size(directory).saturating_sub(held));
     }
 
-    fn resize(&self, previous_free: u64, may_grow: bool) -> Option<u64> {
-        let space = self.runtime.disk_space(&self.directory)?;
-        let space = DiskSpace { free_bytes: space.free, total_bytes: space.total };
-        let held = self.disk.ballast(&self.directory);
-
-        let mut bytes = shrunk(held, space, previous_free);
-        if may_grow && bytes == held && held < working_bytes(space) {
-            bytes = grown(held, space, self.disk.size(&self.directory).saturating_sub(held));
-        }
-
-        if bytes != held {
-            match self.disk.set_ballast(&self.directory, bytes) {
-                Ok(()) if bytes < held => {
-                    tracing::warn!(freed_bytes = held - bytes, "the disk is full; freed ballast");
-                }
-                Ok(()) => {}
-                // A quota does not show in the free space. The next check tries again.
-                Err(error) => tracing::debug!(%error, "cannot resize the ballast"),
+    if bytes != held {
+        match disk.set_ballast(directory, bytes) {
+            Ok(()) if bytes < held => {
+                tracing::warn!(freed_bytes = held - bytes, "the disk is full; freed ballast");
             }
+            Ok(()) => {}
+            // A quota does not show in the free space. The next check tries again.
+            Err(error) => tracing::debug!(%error, "cannot resize the ballast"),
         }
-        Some(space.free_bytes)
     }
+    Some(space.free_bytes)
+}
+
+/// Frees the ballast in a node's directory if the disk is full. A launcher calls this before its
+/// first write. It needs no lock, because every size of the ballast is valid.
+pub fn free_for_start(runtime: &Runtime, disk: &dyn Disk, directory: &Path) {
+    resize(runtime, disk, directory, 0, false);
 }
 
 /// Frees the space that a start needs, and then keeps the ballast until the foreman stops.

@@ -14,7 +14,7 @@
 //!   directory is removed only once it has read itself, at the coordinators, that the recorded layout
 //!   names it no more; it is renamed first, and deleted an hour later.
 
-mod ballast;
+pub mod ballast;
 mod config;
 mod coordinators;
 mod directory;

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_foreman::ballast;
 use plinth_node::launch::Launch;
 use plinth_node::limits::COLD_START_WAIT;
 use plinth_node::roster::{self, World};
@@ -171,6 +172,12 @@ pub(super) fn run_service<F: Future<Output = Exit>>(
         }
         let mut world = real_world(disk, Resources::of(args.resources, 1));
         world.tuning.cold_start_wait = COLD_START_WAIT;
+        // A node records its address and the result of discovery before its foreman starts.
+        if service.kind() == ServiceKind::Foreman
+            && let Some(directory) = &args.data_dir
+        {
+            ballast::free_for_start(&world.runtime, &*world.disk, directory);
+        }
         run(world).await
     });
     // Blocking work, such as a flush to disk, must not delay the exit for long. A foreman may run storages as tasks.

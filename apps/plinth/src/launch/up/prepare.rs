@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
+use plinth_foreman::ballast;
 use plinth_foreman::preparation::{self, Preparation};
 use plinth_node::cluster_file::{ClusterFile, CoordinatorEntry};
 use plinth_runtime::Runtime;
@@ -142,6 +143,10 @@ fn prepare(
     let data_dir = data_dir
         .canonicalize()
         .with_context(|| format!("--data-dir {shown} can't be used; name a writable directory"))?;
+    // Even the lock writes to the disk, which may be full.
+    for name in disk.list(&data_dir).unwrap_or_default() {
+        ballast::free_for_start(runtime, disk, &data_dir.join(name));
+    }
     let lock = lock(&data_dir)?;
     let named = gateway_port.into_iter().chain(etcd_port).chain(jaeger.flatten()).collect();
     let is_new = !data_dir::has_cluster(&data_dir) || !data_dir::secret_path(&data_dir).exists();
@@ -321,6 +326,7 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
     use clap::Parser as _;
+    use plinth_runtime::{DiskSpace, DiskSpaces};
     use std::os::unix::fs::PermissionsExt as _;
 
     fn prepare_in(path: &Path, nodes: Option<u32>) -> anyhow::Result<Prepared> {
@@ -366,6 +372,29 @@ mod tests {
 
         let error = prepare_in(directory.path(), None).err().unwrap();
         assert!(error.to_string().contains("none of its nodes' data"), "{error}");
+    }
+
+    #[test]
+    fn a_start_on_a_full_disk_frees_the_ballast() {
+        struct Full;
+
+        impl DiskSpaces for Full {
+            fn of(&self, _: &Path) -> Option<DiskSpace> {
+                Some(DiskSpace { free: 0, total: 1 << 30 })
+            }
+        }
+
+        let directory = tempfile::tempdir().unwrap();
+        drop(prepare_in(directory.path(), Some(1)).unwrap());
+        let disk = plinth_store_rocksdb::RocksDisk::default();
+        let node = directory.path().join("node-1");
+        disk.set_ballast(&node, 1 << 20).unwrap();
+
+        let Command::Dev(args) = Cli::parse_from(["plinth", "dev"]).command else { unreachable!() };
+        let start = StartArgs { nodes: None, ..args.start };
+        let runtime = Runtime::real().with_disks(Arc::new(Full));
+        drop(prepare(&disk, directory.path(), &start, None, None, &runtime).unwrap());
+        assert_eq!(disk.ballast(&node), 0);
     }
 
     #[test]
