@@ -124,7 +124,7 @@ fn limits(draw: &mut Draw<'_>, shape: &mut Shape) {
     draw.knob("storage pull_bytes", &mut storage.pull_bytes, &[1, 2_000]);
     draw.knob("retry_delay", &mut storage.retry_delay, &[ms(5), ms(200)]);
     draw.knob("clear_bytes", &mut storage.clear_bytes, &[0, 1_000]);
-    draw.knob("inline_bytes", &mut storage.inline_bytes, &[0, 4, 12]);
+    draw.knob("filed_bytes", &mut storage.filed_bytes, &[0, 4, 12]);
     draw.knob("index_interval", &mut storage.index_interval, &[1, 2, 1_000]);
 }
 

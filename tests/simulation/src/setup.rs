@@ -242,7 +242,6 @@ impl Setup {
         let mut tuning = Tuning::default();
         if pressure == Pressure::Space {
             parameters.history_ms = 2_000;
-            tuning.storage.inline_bytes = 2 * VALUE_BYTES;
             tuning.storage.filed_bytes = 2 * VALUE_BYTES;
             tuning.log.memory_bytes = 128 << 10;
         }

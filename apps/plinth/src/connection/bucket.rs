@@ -22,7 +22,7 @@ use plinth_types::{Key, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::{AccessArgs, FromArgs};
-use crate::output::{size};
+use crate::output::size;
 
 /// Returns a location that also works in a gateway, which has another directory and environment.
 pub(crate) fn location(url: &str, access: &AccessArgs) -> anyhow::Result<Location> {

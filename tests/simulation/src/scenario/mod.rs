@@ -128,7 +128,6 @@ impl Scenario {
             ["storage", "flush_delay", ms] => storage.flush_delay = millis(ms)?,
             ["storage", "pop_pause", ms] => storage.pop_pause = millis(ms)?,
             ["storage", "clear_bytes", bytes] => storage.clear_bytes = bytes.parse()?,
-            ["storage", "inline_bytes", bytes] => storage.inline_bytes = bytes.parse()?,
             ["storage", "filed_bytes", bytes] => storage.filed_bytes = bytes.parse()?,
             ["storage", "value_file_bytes", bytes] => storage.value_file_bytes = bytes.parse()?,
             ["storage", "window_bytes", bytes] => storage.window_bytes = bytes.parse()?,
