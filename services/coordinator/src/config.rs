@@ -8,11 +8,11 @@ use plinth_api::Target;
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceRef};
 use serde::{Deserialize, Serialize};
 
-/// openraft's heartbeat interval. Its timer ticks at 1.5 times this, so two heartbeats are sent in each [`LEADER_LEASE`].
-pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
+/// The heartbeat interval. Two heartbeats are sent in each [`LEADER_LEASE`].
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(150);
 /// The bounds of the election timeout. For a follower it starts when the leader's lease ends.
 pub(crate) const ELECTION: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(300)];
-/// How long after a leader's message a follower refuses to vote. openraft uses the longest election timeout for this.
+/// How long after a leader's message a follower refuses to vote.
 pub(crate) const LEADER_LEASE: Duration = ELECTION[1];
 /// How long a heartbeat or a vote may take. A new connection with TLS needs three round trips of up to 200 ms.
 pub(crate) const RAFT_CALL_LIMIT: Duration = Duration::from_millis(1_000);
@@ -26,6 +26,8 @@ pub(crate) const QUORUM_PATIENCE: Duration = Duration::from_millis(1_000);
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a write may take before its fate is unknown.
 pub(crate) const WRITE_LIMIT: Duration = Duration::from_millis(2_000);
+/// The pause before a write is offered again to a leader that no majority has acknowledged yet.
+pub(crate) const WRITE_RETRY: Duration = Duration::from_millis(5);
 /// How long the confirmation of a linearizable read may take.
 pub(crate) const READ_LIMIT: Duration = Duration::from_millis(1_000);
 /// How long a forwarded request may take; longer than what it waits for there.
@@ -94,7 +96,7 @@ pub(crate) const ENTRIES_PER_MESSAGE: u64 = 16;
 /// Bytes of log entries in one message, unless its first entry alone is larger.
 pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
 /// Bytes of a snapshot in one message; about four times as much in JSON.
-pub(crate) const SNAPSHOT_CHUNK_BYTES: u64 = 256 << 10;
+pub(crate) const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 
 /// A coordinator of the cluster file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

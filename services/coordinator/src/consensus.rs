@@ -24,8 +24,8 @@ use crate::config::{
 };
 use crate::env::Env;
 use crate::raft::{
-    self, Admission, ElectionTimer, LeaderContact, LogStore, Machine, Member, Network,
-    ProgressTable, Raft, StoredProgress, Trust, with_random,
+    self, Admission, ElectionTimer, IncomingSnapshot, LeaderContact, LogStore, Machine, Member,
+    Network, ProgressTable, Raft, ServerMetrics, StoredProgress, Trust, with_random,
 };
 use crate::startup::Startup;
 
@@ -189,11 +189,7 @@ impl Consensus {
             Network::new(peers, contacts, (id, raft_id), progress.clone(), admission.clone());
         let config = raft::config().map_err(|error| error.to_string())?;
         let log = LogStore::new(store).behind(machine.saved());
-        let mut log = log.with_faults_of(self.env.context.runtime());
-        if !self.env.context.runtime().fault("coordinator.resumes_without_write") {
-            let confirmed = log.confirm_leadership(raft_id).await;
-            confirmed.map_err(|error| format!("Raft does not start: {error}"))?;
-        }
+        let log = log.with_faults_of(self.env.context.runtime());
         let raft = Raft::new(raft_id, config, network.clone(), log, machine);
         let raft = self
             .env
@@ -205,7 +201,7 @@ impl Consensus {
 
         // Publish the group before its tasks start, since they exit if it is not the active one.
         let founding = founding.cloned().map(Arc::new);
-        let caught_up = Arc::default();
+        let (role_sender, role) = watch::channel(raft.server_metrics().borrow().clone());
         let group = Group {
             id,
             raft_id,
@@ -217,7 +213,8 @@ impl Consensus {
             progress,
             admission,
             contact: LeaderContact::new(),
-            caught_up,
+            incoming_snapshot: IncomingSnapshot::default(),
+            role,
             chosen_term: Arc::default(),
             cuts: watch::Sender::default(),
         };
@@ -225,6 +222,7 @@ impl Consensus {
 
         let scope = self.env.context.scope();
         drop(scope.spawn("group", Arc::clone(self).publish_status(group.clone())));
+        drop(scope.spawn("role", forward_role(group.raft.server_metrics(), role_sender)));
         let timer = ElectionTimer {
             raft_id,
             raft: group.raft.clone(),
@@ -279,7 +277,7 @@ impl Consensus {
                 });
                 match &metrics.running_state {
                     Ok(()) => {}
-                    Err(openraft::error::Fatal::Stopped) if !is_current => return,
+                    Err(openraft::errors::Fatal::Stopped) if !is_current => return,
                     Err(error) => return self.env.set_broken(format!("Raft has stopped: {error}")),
                 }
             }
@@ -292,6 +290,21 @@ impl Consensus {
                 changed = metrics.changed() => if changed.is_err() { return },
                 changed = states.changed() => if changed.is_err() { return },
             }
+        }
+    }
+}
+
+/// Forwards the changes of the role, the vote and the members until Raft ends. Raft's own channel also changes at each heartbeat.
+async fn forward_role(mut from: watch::Receiver<ServerMetrics>, to: watch::Sender<ServerMetrics>) {
+    let essence =
+        |it: &ServerMetrics| (it.state, it.vote, it.current_leader, *it.membership_config.log_id());
+    loop {
+        let now = from.borrow_and_update().clone();
+        if essence(&now) != essence(&to.borrow()) {
+            to.send_replace(now);
+        }
+        if from.changed().await.is_err() {
+            return;
         }
     }
 }

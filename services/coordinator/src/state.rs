@@ -239,13 +239,6 @@ pub(crate) enum Applied {
 }
 
 impl Command {
-    /// What is refused whatever the state, and so changes nothing. Once it is applied, all that was committed
-    /// before it is. Every release knows it: one that did not could not read the log any more.
-    pub(crate) fn mark() -> Command {
-        let (expected, parameters) = (ConfigVersion(u64::MAX), Parameters::default());
-        Command::Configure { expected, parameters, what: "nothing".to_owned(), events: Vec::new() }
-    }
-
     fn take_events(&mut self) -> Vec<ClusterEvent> {
         match self {
             Command::Record(RecordRequest { events, .. })

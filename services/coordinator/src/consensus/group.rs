@@ -5,20 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::ServerState;
-use openraft::error::{ClientWriteError, RaftError};
-use openraft::metrics::RaftServerMetrics;
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::{ReadPolicy, ServerState};
 use plinth_api::ErrorCode;
 use plinth_api::coordinator::{Founding, FoundingMember};
 use plinth_service::Failure;
 use plinth_types::{GroupId, NodeId, ServiceRef};
-use tokio::sync::{OnceCell, watch};
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::cuts::Cuts;
 use super::seats::{Seat, Seats};
-use crate::config::{QUORUM_PATIENCE, READ_LIMIT, WRITE_LIMIT};
-use crate::raft::{Admission, LeaderContact, Member, Network, PreVoteRequest, ProgressTable, Raft};
+use crate::config::{QUORUM_PATIENCE, READ_LIMIT, WRITE_LIMIT, WRITE_RETRY};
+use crate::raft::{
+    Admission, IncomingSnapshot, LeaderContact, Member, Network, PreVoteRequest, ProgressTable,
+    Raft, ServerMetrics, quorum_silence,
+};
 use crate::state::{Applied, ClusterState, Command, Refusal};
 
 /// The group in which this coordinator runs Raft. A clone refers to the same run.
@@ -42,8 +44,9 @@ pub(crate) struct Group {
     pub(crate) admission: Admission,
     /// The time since the leader's last message.
     pub(crate) contact: LeaderContact,
-    /// Set once the state includes everything that was committed before this run.
-    pub(super) caught_up: Arc<OnceCell<()>>,
+    pub(crate) incoming_snapshot: IncomingSnapshot,
+    /// See [`Group::metrics`].
+    pub(super) role: watch::Receiver<ServerMetrics>,
     /// The last term in which an operator has chosen this coordinator as the leader; 0 if there is none.
     pub(super) chosen_term: Arc<AtomicU64>,
     /// The nodes that are partly cut off. Only a leader keeps this current.
@@ -57,11 +60,10 @@ impl Group {
         Arc::clone(&self.states.borrow())
     }
 
-    /// Subscribes to the leader and the members. Raft updates these before [`openraft::RaftMetrics`], so a task that is
-    /// woken here must also read here. Otherwise it could see the old value, and wait for ever.
+    /// Subscribes to the role, the leader and the members. A task that is woken here sees the change in this type's methods.
     #[must_use]
-    pub(crate) fn metrics(&self) -> watch::Receiver<RaftServerMetrics<u64, Member>> {
-        self.raft.server_metrics()
+    pub(crate) fn metrics(&self) -> watch::Receiver<ServerMetrics> {
+        self.role.clone()
     }
 
     /// Returns true if both handles have the same group, Raft id and start time.
@@ -73,7 +75,7 @@ impl Group {
     /// Returns Raft's effective membership, which may not be committed yet.
     #[must_use]
     pub(crate) fn seats(&self) -> Seats {
-        let metrics = self.metrics();
+        let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow();
         Seats::of(metrics.membership_config.membership())
     }
@@ -99,7 +101,7 @@ impl Group {
     /// majority never stands for election, so Raft itself names the last leader indefinitely.
     #[must_use]
     pub(crate) fn leader(&self) -> Option<u64> {
-        let leader = self.metrics().borrow().current_leader?;
+        let leader = self.raft.server_metrics().borrow().current_leader?;
         (leader == self.raft_id || self.contact.silence() <= QUORUM_PATIENCE).then_some(leader)
     }
 
@@ -107,15 +109,15 @@ impl Group {
     /// such a leader step down.
     #[must_use]
     pub(crate) fn has_lost_quorum(&self) -> bool {
-        let silent = self.raft.metrics().borrow().millis_since_quorum_ack;
-        self.is_leading() && silent.is_some_and(|ms| Duration::from_millis(ms) > QUORUM_PATIENCE)
+        self.is_leading()
+            && quorum_silence(&self.raft).is_some_and(|silence| silence > QUORUM_PATIENCE)
     }
 
     /// Returns true if this coordinator leads, and a majority has responded within [`QUORUM_PATIENCE`].
     #[must_use]
     pub(crate) fn leads_majority(&self) -> bool {
-        let silent = self.raft.metrics().borrow().millis_since_quorum_ack;
-        self.is_leading() && silent.is_some_and(|ms| Duration::from_millis(ms) <= QUORUM_PATIENCE)
+        self.is_leading()
+            && quorum_silence(&self.raft).is_some_and(|silence| silence <= QUORUM_PATIENCE)
     }
 
     /// Returns true if this coordinator is Raft's leader.
@@ -123,7 +125,7 @@ impl Group {
     pub(crate) fn is_leading(&self) -> bool {
         // A stopped Raft keeps reporting its last role.
         let is_running = self.raft.metrics().borrow().running_state.is_ok();
-        let metrics = self.metrics();
+        let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow();
         is_running
             && metrics.state == ServerState::Leader
@@ -142,7 +144,7 @@ impl Group {
     }
 
     fn term(&self) -> u64 {
-        self.metrics().borrow().vote.leader_id.term
+        self.raft.server_metrics().borrow().vote.leader_id.term
     }
 
     /// Asks a voter that responds, has the whole log and is not on an `unfit` node to stand for election at once (Ongaro's dissertation,
@@ -174,19 +176,11 @@ impl Group {
     /// # Errors
     /// `no_quorum`.
     pub(crate) async fn read(&self) -> Result<Arc<ClusterState>, Failure> {
-        let confirm = async {
-            // openraft lets a restarted leader continue in its term, without the blank entry that follows an election.
-            // Its commit index may then be behind what it served before, so commit one entry before the first read.
-            let mark = async || self.raft.client_write(Command::mark()).await.map(drop);
-            self.caught_up.get_or_try_init(mark).await.map_err(|error| error.to_string())?;
-            self.raft.ensure_linearizable().await.map_err(|error| error.to_string())
-        };
-
-        match timeout(READ_LIMIT, confirm).await {
+        match timeout(READ_LIMIT, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Ok(Ok(_)) => Ok(self.state()),
             Ok(Err(error)) => {
                 // openraft's message contains a debug dump of the membership.
-                tracing::debug!(error, "leadership could not be confirmed");
+                tracing::debug!(%error, "leadership could not be confirmed");
                 Err(no_quorum("this coordinator could not confirm its leadership with a majority"))
             }
             Err(_) => Err(no_quorum("no majority of the coordinators answers the leader")),
@@ -210,11 +204,23 @@ impl Group {
     /// `deadline_exceeded`: the outcome is unknown.
     pub(crate) async fn submit(&self, command: Command) -> Result<Applied, Failure> {
         let unknown = |detail: String| Failure::new(ErrorCode::DeadlineExceeded, detail);
-        match timeout(WRITE_LIMIT, self.raft.client_write(command)).await {
-            Ok(Ok(response)) => Ok(response.data),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
-                Err(unknown("the leadership was lost before the majority answered".into()))
+        let write = async {
+            loop {
+                // Until a majority has acknowledged it, a leader refuses commands without appending them.
+                match self.raft.client_write(command.clone()).await {
+                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(refusal)))
+                        if refusal.reason == ForwardReason::LeaseExpired => {}
+                    result => return result,
+                }
+                sleep(WRITE_RETRY).await;
             }
+        };
+
+        match timeout(WRITE_LIMIT, write).await {
+            Ok(Ok(response)) => Ok(response.data),
+            Ok(Err(RaftError::APIError(
+                ClientWriteError::ForwardToLeader(_) | ClientWriteError::LogEntryDiscarded(_),
+            ))) => Err(unknown("the leadership was lost before the majority answered".into())),
             Ok(Err(error)) => Err(unknown(error.to_string())),
             Err(_) => Err(unknown(format!(
                 "no majority of the coordinators answered within {} ms",

@@ -54,7 +54,7 @@ impl Seats {
         let learner = |id: u64| Some((id, membership.get_node(&id)?.clone()));
         Seats {
             voters: raft::voters(membership).into_iter().map(seats).collect(),
-            learners: seats(membership.learner_ids().filter_map(learner).collect()),
+            learners: seats(membership.non_write_voter_ids().filter_map(learner).collect()),
         }
     }
 

@@ -1,6 +1,5 @@
 //! Raft's messages.
 
-use openraft::raft::AppendEntriesResponse;
 use plinth_api::ErrorCode;
 use plinth_api::foreman::Echo;
 use plinth_service::{Answer, Failure, Json};
@@ -14,9 +13,9 @@ use crate::founding::find_duplicate;
 use crate::handover::hears_other_nodes;
 use crate::node::Node;
 use crate::raft::{
-    AppendAnswer, AppendMessage, CallBackAnswer, CallBackMessage, PreVoteAnswer, PreVoteMessage,
-    ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer, SnapshotMessage, SurveyAnswer,
-    SurveyMessage, VoteAnswer, VoteMessage, Voters, grants_pre_vote,
+    self, AppendAnswer, AppendMessage, AppendResponse, CallBackAnswer, CallBackMessage,
+    PreVoteAnswer, PreVoteMessage, ProgressAnswer, ProgressMessage, ProgressQuery, SnapshotAnswer,
+    SnapshotMessage, SurveyAnswer, SurveyMessage, VoteAnswer, VoteMessage, Voters, grants_pre_vote,
 };
 
 /// The group that a message is for, under the identity that it is for. Another one is refused.
@@ -49,8 +48,9 @@ pub(super) async fn append(node: Shared, request: AppendMessage) -> Answer<Appen
     group.progress.note_leader(&request.message);
     let _receiving = group.contact.receiving();
     let answer = group.raft.append_entries(request.message).await;
+    let answer = answer.map(|result| AppendResponse::of(&result)).map_err(Into::into);
     // A deposed leader must not hold off an election.
-    if !matches!(answer, Ok(AppendEntriesResponse::HigherVote(_))) {
+    if !matches!(answer, Ok(AppendResponse::HigherVote(_))) {
         group.contact.renew();
     }
     Ok(Json(answer))
@@ -70,7 +70,7 @@ pub(super) async fn transfer(node: Shared, request: PreVoteMessage) -> Answer<Pr
     // A shorter log would lose the election. A longer one shows that the request is late: each new leader appends an entry.
     let has_same_log = group.raft.data_metrics().borrow().last_log == request.message.last_log_id;
     let is_fit = node.startup.is_decided() && hears_other_nodes(&node);
-    let granted = has_same_log && is_fit && group.raft.trigger().elect().await.is_ok();
+    let granted = has_same_log && is_fit && group.raft.trigger().elect(false).await.is_ok();
     Ok(Json(PreVoteAnswer { granted }))
 }
 
@@ -100,7 +100,7 @@ pub(super) async fn vote(node: Shared, request: VoteMessage) -> Answer<VoteAnswe
     let candidate = request.message.vote.leader_id;
     group.progress.note_vote(candidate.node_id, candidate);
     let _receiving = group.contact.receiving();
-    let answer = group.raft.vote(request.message).await;
+    let answer = raft::vote(&group.raft, request.message).await;
     if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
         group.contact.renew();
     }
@@ -111,7 +111,7 @@ pub(super) async fn vote(node: Shared, request: VoteMessage) -> Answer<VoteAnswe
 pub(super) async fn snapshot(node: Shared, request: SnapshotMessage) -> Answer<SnapshotAnswer> {
     let group = member_of(&node, request.group_id, request.to).await?;
     let (vote, _receiving) = (request.message.vote, group.contact.receiving());
-    let answer = group.raft.install_snapshot(request.message).await;
+    let answer = group.incoming_snapshot.receive(&group.raft, request.message).await;
     if answer.as_ref().is_ok_and(|answer| answer.vote == vote) {
         group.contact.renew();
     }

@@ -47,18 +47,13 @@ async fn a_leader_whose_raft_has_stopped_does_not_spin() {
     assert!(!group.is_leading());
 }
 
-/// openraft has a leader that was started again lead on in its term, and what it knows to be committed
-/// then may be less than what it has answered from.
+/// Founders that write the first entry at the same time must write the same one, whatever their release.
 #[tokio::test]
-async fn a_leader_reads_above_an_entry_of_this_start() {
+async fn the_first_entry_names_no_member() {
     let (_host, _disk, node) = node().await;
     let group = lead_alone(&node).await;
-    let last = || group.raft.metrics().borrow().last_log_index;
-    let before = last();
-    group.read().await.expect("a majority");
-    assert_eq!(last(), before.map(|index| index + 1));
-    group.read().await.expect("a majority");
-    assert_eq!(last(), before.map(|index| index + 1));
+    let first = serde_json::to_string(group.raft.metrics().borrow().membership_config.log_id());
+    assert_eq!(first.unwrap(), r#"{"leader_id":{"term":0,"node_id":0},"index":0}"#);
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ use crate::state::{ClusterState, Command};
 /// Owns the changes of Raft's membership.
 pub(crate) struct Membership {
     env: Arc<Env>,
-    /// Held during a change, whose two Raft entries must not interleave with those of another.
+    /// Held during a change, whose Raft entries must not interleave with those of another.
     raft_change: tokio::sync::Mutex<()>,
     reserved_learners: ReservedLearners,
     wakeup: Notify,
@@ -89,7 +89,7 @@ impl Membership {
         }
     }
 
-    /// Returns the next step. Any action is based on a linearizable read, because a restarted leader's state may be
+    /// Returns the next step. Any action is based on a linearizable read, because a new leader's state may be
     /// stale.
     async fn next_step(&self, group: &Group) -> Step {
         let step_for = |state: &ClusterState| {

@@ -189,8 +189,8 @@ fn voting_status(group: &Group) -> (VotingStatus, bool) {
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow();
     let effective = &metrics.membership_config;
-    let index = |id: Option<openraft::LogId<u64>>| id.map(|id| id.index);
-    let is_applied = index(metrics.last_applied) >= index(*effective.log_id());
+    let is_applied =
+        metrics.last_applied.map(|id| id.index) >= effective.log_id().map(|id| id.index);
     let voters: Vec<u64> = effective.membership().voter_ids().collect();
 
     let status = match is_applied && !voters.is_empty() {

@@ -6,7 +6,7 @@
 //! | one membership | that one | remove unused learners |
 //! | both, and is not in storage yet | the old one | wait until this director or the next has stored it |
 //! | both, and is in storage | the old one | commit [`Command::Move`] once the newcomer has the log |
-//! | both, and `Move` is committed | the old one | begin Raft's joint phase |
+//! | both, and `Move` is committed | the old one | change Raft's voters, through a joint phase if it needs one |
 //! | both | both | end the joint phase |
 //! | both | the new one | have the director record the new one alone |
 //!

@@ -13,12 +13,11 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
-use openraft::StoredMembership;
 use tokio::time::{sleep, timeout};
 
 use super::election::is_quorum;
 use super::network::{CallBackAnswer, Connection};
-use super::{Member, Network, Raft};
+use super::{Network, Raft, StoredMembership};
 use crate::config::{CALL_BACK_LIMIT, RAFT_CALL_LIMIT};
 
 /// The time between two attempts to reach a member.
@@ -28,7 +27,7 @@ const ATTEMPT_PERIOD: Duration = Duration::from_millis(250);
 pub(crate) struct Voters<'a> {
     network: &'a Network,
     own: u64,
-    config: Arc<StoredMembership<u64, Member>>,
+    config: Arc<StoredMembership>,
 }
 
 impl<'a> Voters<'a> {

@@ -3,12 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::{Config, ConfigError, SnapshotPolicy};
+use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 
 use crate::config::{
-    ELECTION, ENTRIES_KEPT, ENTRIES_PER_MESSAGE, HEARTBEAT, RAFT_TRANSFER_LIMIT,
-    SNAPSHOT_CHUNK_BYTES, SNAPSHOT_ENTRIES,
+    ENTRIES_KEPT, ENTRIES_PER_MESSAGE, HEARTBEAT, RAFT_TRANSFER_LIMIT, SNAPSHOT_ENTRIES,
 };
+
+/// A leader refuses writes unless a majority has acknowledged a message that it sent within this time. That must span two
+/// slow calls. openraft's followers would refuse votes for as long, which `election::vote` prevents.
+const WRITE_LEASE: Duration = RAFT_TRANSFER_LIMIT.saturating_mul(2);
 
 /// Raft's configuration.
 ///
@@ -19,15 +22,15 @@ pub(crate) fn config() -> Result<Arc<Config>, Box<ConfigError>> {
     let config = Config {
         cluster_name: "plinth".to_owned(),
         heartbeat_interval: ms(HEARTBEAT),
-        election_timeout_min: ms(ELECTION[0]),
-        election_timeout_max: ms(ELECTION[1]),
-        // See `election.rs`.
+        // `election.rs` decides when to stand, also after a leader's restart. Of these timeouts, only the lease remains in use.
         enable_elect: false,
-        install_snapshot_timeout: ms(RAFT_TRANSFER_LIMIT),
+        enable_leader_restore: Some(false),
+        election_timeout_min: ms(RAFT_TRANSFER_LIMIT),
+        election_timeout_max: ms(WRITE_LEASE),
+        removed_leader_step_down: StepDownPolicy::After(0),
         max_payload_entries: ENTRIES_PER_MESSAGE,
         replication_lag_threshold: SNAPSHOT_ENTRIES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-        snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,
         max_in_snapshot_log_to_keep: ENTRIES_KEPT,
         ..Config::default()
     };

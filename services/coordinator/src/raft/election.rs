@@ -1,8 +1,7 @@
 //! Decides when this member stands for election.
 //!
-//! openraft's own election timer is switched off. It raises the term as soon as one follower misses the leader, which
-//! deposes a healthy leader whenever that follower was paused or cut off. It also repeats an election every 150 to 300 ms,
-//! which is sooner than votes return over a slow network.
+//! openraft's own election timer and pre-vote are switched off. They know neither slow disks nor members that cannot be called,
+//! and coordinators of earlier releases do not understand that pre-vote.
 //!
 //! This timer holds a pre-vote first (Ongaro's dissertation, section 9.6): the member stands only if a majority misses the
 //! leader too and would accept its log. A pre-vote changes no state, so safety rests on the real election alone.
@@ -13,13 +12,14 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use openraft::ServerState;
-use openraft::error::Fatal;
+use openraft::errors::Fatal;
+use openraft::{Instant as _, ServerState};
 use parking_lot::Mutex;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Member, Network, PreVoteRequest, Raft, Voters};
+use super::wire::{VoteAnswer, VoteRequest};
+use super::{Member, Network, PreVoteRequest, Raft, ServerMetrics, TypeConfig, Voters};
 use crate::config::{ELECTION, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CALL_LIMIT};
 
 /// How long a member refuses pre-votes after it has voted.
@@ -104,6 +104,35 @@ impl Drop for Receiving<'_> {
     }
 }
 
+/// Returns the age of the newest message that a majority has acknowledged to this leader, or `None` if there is none.
+pub(crate) fn quorum_silence(raft: &Raft) -> Option<Duration> {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow();
+    if metrics.membership_config.membership().voter_ids().eq([metrics.id]) {
+        return Some(Duration::ZERO);
+    }
+    metrics.last_quorum_acked.map(|sent| sent.elapsed())
+}
+
+/// Serves a request for this member's vote.
+///
+/// openraft would refuse it throughout its own long lease, and as a leader even to the successor that it has asked to stand.
+/// So once [`LEADER_LEASE`] has passed since a leader's last message, or since this leader's election, the request is marked
+/// as approved by that leader. No read relies on a lease.
+///
+/// # Errors
+/// Raft has stopped.
+pub(crate) async fn vote(raft: &Raft, request: VoteRequest) -> VoteAnswer {
+    let expired = raft.with_raft_state(|state| {
+        let is_expired = state.vote_last_modified().is_none_or(|at| at.elapsed() > LEADER_LEASE);
+        is_expired.then(|| *state.vote_ref())
+    });
+    let (VoteRequest { vote, last_log_id }, leadership_transfer_from) = (request, expired.await?);
+    Ok(raft
+        .vote(openraft::raft::VoteRequest { vote, last_log_id, leadership_transfer_from })
+        .await?)
+}
+
 /// Returns whether this member would vote for the sender of a pre-vote.
 pub(crate) async fn grants_pre_vote(
     raft: &Raft,
@@ -115,8 +144,8 @@ pub(crate) async fn grants_pre_vote(
     let misses_leader = match state {
         Err(_) => false,
         // A leader that reaches no majority gives way.
-        Ok((ServerState::Leader, _)) => match raft.metrics().borrow().millis_since_quorum_ack {
-            Some(ms) => Duration::from_millis(ms) > QUORUM_PATIENCE,
+        Ok((ServerState::Leader, _)) => match quorum_silence(raft) {
+            Some(silence) => silence > QUORUM_PATIENCE,
             None => contact.silence() > FIRST_ACKNOWLEDGEMENT,
         },
         Ok((_, true)) => contact.silence() >= LEADER_LEASE,
@@ -138,6 +167,16 @@ pub(crate) struct ElectionTimer {
 impl ElectionTimer {
     /// Runs until Raft stops.
     pub(crate) async fn run(self) {
+        // A restarted member is a follower even if it has led. The only voter need not wait for another leader.
+        let own = self.raft_id;
+        let is_alone = self.raft.with_raft_state(move |state| {
+            state.server_state == ServerState::Follower
+                && state.membership_state.effective().membership().voter_ids().eq([own])
+        });
+        if is_alone.await == Ok(true) && self.stand().await.is_err() {
+            return;
+        }
+
         tokio::select! {
             biased;
             () = self.hold_elections() => {}
@@ -168,15 +207,15 @@ impl ElectionTimer {
         let mut jitter = self.jitter();
         let mut refused_at: Option<Instant> = None;
         loop {
-            let (state, vote) = {
+            let (may_stand, vote) = {
                 let metrics = metrics.borrow_and_update();
-                (metrics.state, metrics.vote)
+                (self.may_stand(&metrics), metrics.vote)
             };
             if std::mem::replace(&mut last_vote, vote) != vote {
                 votes = if vote.is_committed() { 0 } else { votes.saturating_add(1) };
                 jitter = self.jitter();
             }
-            if !matches!(state, ServerState::Follower | ServerState::Candidate) {
+            if !may_stand {
                 // The silence counts from the start and from the end of a term as leader or learner.
                 self.contact.renew();
                 if metrics.changed().await.is_err() {
@@ -215,10 +254,25 @@ impl ElectionTimer {
         }
     }
 
+    /// Returns true if this member votes and does not lead, or is not yet known to be removed. The entry that removes it may
+    /// have reached no other member. The others then still need its vote, and cannot get it with their shorter logs.
+    fn may_stand(&self, metrics: &ServerMetrics) -> bool {
+        match metrics.state {
+            ServerState::Follower | ServerState::Candidate => true,
+            ServerState::Leader | ServerState::Shutdown => false,
+            ServerState::Learner => {
+                let committed = metrics.committed_membership_config.membership();
+                // A deliberate fault: a voter stops standing as soon as it has the entry that removes it.
+                committed.voter_ids().any(|voter| voter == self.raft_id)
+                    && !self.runtime.fault("coordinator.leaving_voter_never_stands")
+            }
+        }
+    }
+
     /// Begins an election. Its timeout starts once this member's own vote is on disk, when the requests leave.
-    async fn stand(&self) -> Result<(), Fatal<u64>> {
+    async fn stand(&self) -> Result<(), Fatal<TypeConfig>> {
         self.runtime.mark("coordinator.stood_for_election");
-        self.raft.trigger().elect().await?;
+        self.raft.trigger().elect(false).await?;
         self.raft.with_raft_state(|_| ()).await?;
         self.contact.renew();
         Ok(())

@@ -1,19 +1,19 @@
 //! Raft's log, votes included, in the store. What Raft takes for durable is synced.
 
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
-use openraft::{
-    Entry, ErrorSubject, ErrorVerb, LogId, OptionalSend, RaftLogReader, StorageError,
-    StorageIOError, Vote,
-};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{LogIdOptionExt as _, OptionalSend, RaftLogReader};
 use plinth_runtime::Runtime;
 use plinth_store::{Batch, Direction, Durability, Store};
 use tokio::sync::watch;
 
-use super::{COMMITTED_KEY, LOG_TABLE, META_TABLE, PURGED_KEY, TypeConfig, VOTE_KEY};
+use super::{
+    COMMITTED_KEY, Entry, LOG_TABLE, LogId, META_TABLE, PURGED_KEY, TypeConfig, VOTE_KEY, Vote,
+};
 use crate::config::MESSAGE_BYTES;
 use crate::records::{self, RecordError};
 
@@ -25,16 +25,6 @@ pub(crate) struct LogStore {
     runtime: Option<Runtime>,
     /// Up to where a snapshot is durable; none where nobody takes any.
     saved: Option<watch::Receiver<Option<u64>>>,
-}
-
-pub(super) type Failure = StorageError<u64>;
-
-/// A failed read or write as openraft takes it: the end of this Raft.
-pub(super) fn failure(
-    subject: ErrorSubject<u64>,
-    verb: ErrorVerb,
-) -> impl FnOnce(RecordError) -> Failure {
-    move |error| StorageIOError::new(subject, verb, openraft::AnyError::new(&error)).into()
 }
 
 fn key(index: u64) -> [u8; 8] {
@@ -60,32 +50,11 @@ impl LogStore {
         LogStore { saved: Some(saved), ..self }
     }
 
-    /// Writes the vote again if this member led before its restart, to show that its disk works.
-    ///
-    /// openraft resumes such a leadership without a write. With a full disk, the member would exit at its next entry, restart,
-    /// and resume again, and its heartbeats would keep the others from electing a leader.
-    ///
-    /// # Errors
-    /// The vote cannot be read or written.
-    pub(crate) async fn confirm_leadership(&mut self, raft_id: u64) -> Result<(), Failure> {
-        if let Some(vote) = self.read_vote().await?
-            && vote.is_committed()
-            && vote.leader_id.node_id == raft_id
-        {
-            self.save_vote(&vote).await?;
-        }
-        Ok(())
-    }
-
     /// The entries from `from` (inclusive) to `to` (exclusive; none: the end).
     ///
     /// # Errors
     /// The disk's refusal, or a damaged entry.
-    pub(crate) fn entries(
-        &self,
-        from: u64,
-        to: Option<u64>,
-    ) -> Result<Vec<Entry<TypeConfig>>, RecordError> {
+    pub(crate) fn entries(&self, from: u64, to: Option<u64>) -> Result<Vec<Entry>, RecordError> {
         if to.is_some_and(|to| to <= from) {
             return Ok(Vec::new());
         }
@@ -97,11 +66,7 @@ impl LogStore {
 
     /// Returns the first entries of `from..to` that fit [`MESSAGE_BYTES`], and at least one. An entry may hold a whole
     /// configuration, and a follower that is behind would never catch up if its messages always timed out.
-    fn entries_for_message(
-        &self,
-        from: u64,
-        to: u64,
-    ) -> Result<Vec<Entry<TypeConfig>>, RecordError> {
+    fn entries_for_message(&self, from: u64, to: u64) -> Result<Vec<Entry>, RecordError> {
         let rows = self.store.scan(
             LOG_TABLE,
             &key(from),
@@ -125,16 +90,16 @@ impl LogStore {
     /// # Errors
     /// The disk's refusal, or a damaged record.
     pub(crate) fn is_used(&self) -> Result<bool, RecordError> {
-        let vote: Option<Vote<u64>> = records::read(&*self.store, META_TABLE, VOTE_KEY)?;
-        let purged: Option<LogId<u64>> = records::read(&*self.store, META_TABLE, PURGED_KEY)?;
+        let vote: Option<Vote> = records::read(&*self.store, META_TABLE, VOTE_KEY)?;
+        let purged: Option<LogId> = records::read(&*self.store, META_TABLE, PURGED_KEY)?;
         let first = self.store.scan(LOG_TABLE, &[], None, Direction::Forward, 1)?;
         Ok(vote.is_some() || purged.is_some() || !first.is_empty())
     }
 
-    fn last(&self) -> Result<Option<LogId<u64>>, RecordError> {
+    fn last(&self) -> Result<Option<LogId>, RecordError> {
         let rows = self.store.scan(LOG_TABLE, &[], None, Direction::Reverse, 1)?;
         let Some((key, bytes)) = rows.first() else { return Ok(None) };
-        let entry: Entry<TypeConfig> = records::decode(key, bytes)?;
+        let entry: Entry = records::decode(key, bytes)?;
         Ok(Some(entry.log_id))
     }
 
@@ -158,7 +123,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(from) => from.saturating_add(1),
@@ -169,25 +134,25 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(to) => Some(*to),
             Bound::Unbounded => None,
         };
-        self.entries(from, to).map_err(failure(ErrorSubject::Logs, ErrorVerb::Read))
+        self.entries(from, to).map_err(io::Error::other)
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        from: u64,
-        to: u64,
-    ) -> Result<Vec<Entry<TypeConfig>>, Failure> {
-        self.entries_for_message(from, to).map_err(failure(ErrorSubject::Logs, ErrorVerb::Read))
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        records::read(&*self.store, META_TABLE, VOTE_KEY).map_err(io::Error::other)
+    }
+
+    async fn limited_get_log_entries(&mut self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        self.entries_for_message(from, to).map_err(io::Error::other)
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogStore;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, Failure> {
-        let purged: Option<LogId<u64>> = records::read(&*self.store, META_TABLE, PURGED_KEY)
-            .map_err(failure(ErrorSubject::Logs, ErrorVerb::Read))?;
-        let last = self.last().map_err(failure(ErrorSubject::Logs, ErrorVerb::Read))?;
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let purged: Option<LogId> =
+            records::read(&*self.store, META_TABLE, PURGED_KEY).map_err(io::Error::other)?;
+        let last = self.last().map_err(io::Error::other)?;
         Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
     }
 
@@ -195,75 +160,54 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), Failure> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         // A deliberate fault: a vote that is given is forgotten on restart.
         if self.runtime.as_ref().is_some_and(|it| it.fault("coordinator.vote_not_persisted")) {
             return Ok(());
         }
-        self.put(VOTE_KEY, vote, Durability::Synced)
-            .await
-            .map_err(failure(ErrorSubject::Vote, ErrorVerb::Write))
+        self.put(VOTE_KEY, vote, Durability::Synced).await.map_err(io::Error::other)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, Failure> {
-        records::read(&*self.store, META_TABLE, VOTE_KEY)
-            .map_err(failure(ErrorSubject::Vote, ErrorVerb::Read))
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId<u64>>) -> Result<(), Failure> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // Only spares a restart the wait for a leader; an older one is as true.
-        self.put(COMMITTED_KEY, &committed, Durability::Buffered)
-            .await
-            .map_err(failure(ErrorSubject::Logs, ErrorVerb::Write))
+        self.put(COMMITTED_KEY, &committed, Durability::Buffered).await.map_err(io::Error::other)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<u64>>, Failure> {
-        let read: Option<Option<LogId<u64>>> =
-            records::read(&*self.store, META_TABLE, COMMITTED_KEY)
-                .map_err(failure(ErrorSubject::Logs, ErrorVerb::Read))?;
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        let read: Option<Option<LogId>> =
+            records::read(&*self.store, META_TABLE, COMMITTED_KEY).map_err(io::Error::other)?;
         Ok(read.flatten())
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        flushed: LogFlushed<TypeConfig>,
-    ) -> Result<(), Failure>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
+        I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut batch = Batch::new();
         for entry in entries {
             let key = key(entry.log_id.index).to_vec();
-            let bytes = records::encode(&key, &entry)
-                .map_err(failure(ErrorSubject::Log(entry.log_id), ErrorVerb::Write))?;
+            let bytes = records::encode(&key, &entry).map_err(io::Error::other)?;
             batch.put(LOG_TABLE, key, bytes);
         }
-        self.write(batch, Durability::Synced)
-            .await
-            .map_err(failure(ErrorSubject::Logs, ErrorVerb::Write))?;
-        flushed.log_io_completed(Ok(()));
+        self.write(batch, Durability::Synced).await.map_err(io::Error::other)?;
+        flushed.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId<u64>) -> Result<(), Failure> {
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let mut batch = Batch::new();
-        batch.delete_range(LOG_TABLE, key(log_id.index).to_vec(), &[0xff; 9][..]);
-        self.write(batch, Durability::Synced)
-            .await
-            .map_err(failure(ErrorSubject::Log(log_id), ErrorVerb::Delete))
+        batch.delete_range(LOG_TABLE, key(last.next_index()).to_vec(), &[0xff; 9][..]);
+        self.write(batch, Durability::Synced).await.map_err(io::Error::other)
     }
 
-    async fn purge(&mut self, log_id: LogId<u64>) -> Result<(), Failure> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         // Raft also removes what a snapshot replaces that has only just been received, and is being written. A
         // coordinator that ended in between would have neither, and would never start again.
         if let Some(saved) = &mut self.saved
             && saved.wait_for(|saved| *saved >= Some(log_id.index)).await.is_err()
         {
-            let gone = openraft::AnyError::error("the snapshot that replaces it was not written");
-            let subject = ErrorSubject::Log(log_id);
-            return Err(StorageIOError::new(subject, ErrorVerb::Delete, gone).into());
+            return Err(io::Error::other("the snapshot that replaces the entries was not written"));
         }
         // Writes keep their order.
         let written = async {
@@ -273,6 +217,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             batch.delete_range(LOG_TABLE, key(0).to_vec(), end);
             self.write(batch, Durability::Buffered).await
         };
-        written.await.map_err(failure(ErrorSubject::Log(log_id), ErrorVerb::Delete))
+        written.await.map_err(io::Error::other)
     }
 }

@@ -2,30 +2,30 @@
 //! snapshots are durable, and what came after the last one is applied again from the log.
 
 use std::collections::BTreeSet;
-use std::io::Cursor;
+use std::io;
 use std::sync::Arc;
 
-use openraft::storage::{RaftStateMachine, Snapshot};
-use openraft::{
-    Entry, EntryPayload, ErrorSubject, ErrorVerb, LogId, Membership, OptionalSend,
-    RaftSnapshotBuilder, SnapshotMeta, StoredMembership,
-};
+use futures::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, Membership, OptionalSend, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use plinth_store::{Batch, Durability, Store};
 use plinth_types::ServiceRef;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::log::{Failure, LogStore, failure};
-use super::{META_TABLE, Member, SNAPSHOT_KEY, TypeConfig};
+use super::{
+    Entry, LogId, LogStore, META_TABLE, Member, SNAPSHOT_KEY, Snapshot, SnapshotMeta,
+    StoredMembership, TypeConfig,
+};
 use crate::records::{self, RecordError};
 use crate::state::{Applied, ClusterState};
 
 /// The state and its place in the log: what a snapshot holds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Image {
-    applied: Option<LogId<u64>>,
-    membership: StoredMembership<u64, Member>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
     state: Arc<ClusterState>,
 }
 
@@ -34,7 +34,7 @@ impl Image {
         records::read(store, META_TABLE, SNAPSHOT_KEY)
     }
 
-    fn apply(&mut self, entry: Entry<TypeConfig>) -> Applied {
+    fn apply(&mut self, entry: Entry) -> Applied {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Applied::Nothing,
@@ -53,12 +53,8 @@ impl Image {
         }
     }
 
-    fn meta(&self) -> SnapshotMeta<u64, Member> {
-        SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership: self.membership.clone(),
-            snapshot_id: self.applied.map_or_else(|| "0".to_owned(), |at| at.to_string()),
-        }
+    fn meta(&self) -> SnapshotMeta {
+        SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
 
     /// Writes it, unless a newer one is written: openraft builds one while it takes in another.
@@ -133,7 +129,7 @@ pub(crate) fn peek(store: &Arc<dyn Store>) -> Result<Peek, RecordError> {
 ///
 /// # Errors
 /// The disk's refusal, or a damaged snapshot.
-pub(super) fn applied(store: &dyn Store) -> Result<Option<LogId<u64>>, RecordError> {
+pub(super) fn applied(store: &dyn Store) -> Result<Option<LogId>, RecordError> {
     Ok(Image::read(store)?.and_then(|image| image.applied))
 }
 
@@ -198,34 +194,38 @@ pub(crate) struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, Failure> {
-        let bytes = self
-            .image
-            .save(&*self.store, &self.saved)
-            .await
-            .map_err(failure(ErrorSubject::Snapshot(None), ErrorVerb::Write))?;
-        Ok(Snapshot { meta: self.image.meta(), snapshot: Box::new(Cursor::new(bytes)) })
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let bytes = self.image.save(&*self.store, &self.saved).await.map_err(io::Error::other)?;
+        Ok(Snapshot { meta: self.image.meta(), snapshot: bytes })
     }
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, Member>), Failure> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.image.applied, self.image.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, Failure>
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let answers = entries.into_iter().map(|entry| self.image.apply(entry)).collect();
+        let mut answers = Vec::new();
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let applied = self.image.apply(entry);
+            answers.extend(responder.map(|responder| (responder, applied)));
+        }
+
         // Published before the answers are sent, so that a caller with an answer sees at least that state.
         self.publish.send_replace(Arc::clone(&self.image.state));
-        Ok(answers)
+        for (responder, applied) in answers {
+            responder.send(applied);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -233,36 +233,24 @@ impl RaftStateMachine<TypeConfig> for Machine {
         SnapshotBuilder { store, image: self.image.clone(), saved }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, Failure> {
-        Ok(Box::new(Cursor::new(Vec::new())))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, Member>,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), Failure> {
-        let subject = || ErrorSubject::Snapshot(Some(meta.signature()));
-        let received: Image = records::decode(SNAPSHOT_KEY, snapshot.get_ref())
-            .map_err(failure(subject(), ErrorVerb::Read))?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
+        let received: Image = records::decode(SNAPSHOT_KEY, &snapshot).map_err(io::Error::other)?;
         let image = Image {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
             state: received.state,
         };
         let written = image.save(&*self.store, &self.saved).await;
-        written.map_err(failure(subject(), ErrorVerb::Write))?;
+        written.map_err(io::Error::other)?;
         self.image = image;
         self.publish.send_replace(Arc::clone(&self.image.state));
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, Failure> {
-        let image = Image::read(&*self.store)
-            .map_err(failure(ErrorSubject::Snapshot(None), ErrorVerb::Read))?;
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let image = Image::read(&*self.store).map_err(io::Error::other)?;
         let Some(image) = image else { return Ok(None) };
-        let bytes = records::encode(SNAPSHOT_KEY, &image)
-            .map_err(failure(ErrorSubject::Snapshot(None), ErrorVerb::Read))?;
-        Ok(Some(Snapshot { meta: image.meta(), snapshot: Box::new(Cursor::new(bytes.to_vec())) }))
+        let bytes = records::encode(SNAPSHOT_KEY, &image).map_err(io::Error::other)?;
+        Ok(Some(Snapshot { meta: image.meta(), snapshot: bytes.to_vec() }))
     }
 }

@@ -1,38 +1,42 @@
 //! Raft: openraft on our store, our network, our clock, tasks and randomness.
 
-#![expect(clippy::result_large_err, reason = "openraft defines the errors")]
-
 mod call_back;
 mod config;
 mod election;
+mod leader_id;
 mod log;
 mod machine;
 mod network;
 mod progress;
+mod snapshots;
+mod wire;
 mod world;
 
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
-use std::io::Cursor;
 
+use openraft::type_config::alias;
 use plinth_store::{Batch, Table};
 use plinth_types::ServiceRef;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use call_back::Voters;
 pub(crate) use config::config;
-pub(crate) use election::{ElectionTimer, LeaderContact, grants_pre_vote};
+pub(crate) use election::{ElectionTimer, LeaderContact, grants_pre_vote, quorum_silence, vote};
+use leader_id::LeaderId;
 pub(crate) use log::LogStore;
 pub(crate) use machine::{Machine, peek, voters};
 pub(crate) use network::{
-    APPEND, AppendAnswer, AppendMessage, CALL_BACK, CallBackAnswer, CallBackMessage, ECHO, Grouped,
-    Network, PRE_VOTE, PROGRESS, PreVoteAnswer, PreVoteMessage, PreVoteRequest, ProgressAnswer,
-    ProgressMessage, ProgressQuery, SNAPSHOT, SURVEY, SnapshotAnswer, SnapshotMessage,
-    SurveyAnswer, SurveyMessage, TRANSFER, VOTE, VoteAnswer, VoteMessage,
+    APPEND, AppendMessage, CALL_BACK, CallBackAnswer, CallBackMessage, ECHO, Grouped, Network,
+    PRE_VOTE, PROGRESS, PreVoteAnswer, PreVoteMessage, PreVoteRequest, ProgressAnswer,
+    ProgressMessage, ProgressQuery, SNAPSHOT, SURVEY, SnapshotMessage, SurveyAnswer, SurveyMessage,
+    TRANSFER, VOTE, VoteMessage,
 };
 pub(crate) use progress::{Admission, Progress, ProgressTable, StoredProgress, Trust};
+pub(crate) use snapshots::IncomingSnapshot;
+pub(crate) use wire::{AppendAnswer, AppendResponse, SnapshotAnswer, VoteAnswer};
 pub(crate) use world::{World, with_random};
 
 use crate::state::{Applied, Command};
@@ -73,6 +77,13 @@ impl fmt::Display for Member {
     }
 }
 
+/// openraft shows entries in its logs, which must not contain the users' credentials.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("command")
+    }
+}
+
 openraft::declare_raft_types!(
     /// What our Raft is made of.
     pub(crate) TypeConfig:
@@ -80,10 +91,18 @@ openraft::declare_raft_types!(
         R = Applied,
         NodeId = u64,
         Node = Member,
-        Entry = openraft::Entry<TypeConfig>,
-        SnapshotData = Cursor<Vec<u8>>,
+        LeaderId = LeaderId,
         AsyncRuntime = World,
 );
 
 /// Our Raft.
-pub(crate) type Raft = openraft::Raft<TypeConfig>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+/// A member's role, vote and membership.
+pub(crate) type ServerMetrics = openraft::metrics::RaftServerMetrics<TypeConfig>;
+
+type Entry = alias::EntryOf<TypeConfig>;
+type LogId = alias::LogIdOf<TypeConfig>;
+type Snapshot = alias::SnapshotOf<TypeConfig, Vec<u8>>;
+type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+type Vote = alias::VoteOf<TypeConfig>;

@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::LogId;
-use openraft::error::{
-    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Timeout, Unreachable,
+use openraft::OptionalSend;
+use openraft::errors::{
+    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
-use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetwork, RaftNetworkFactory};
+use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteResponse,
 };
 use parking_lot::{Mutex, MutexGuard};
 use plinth_api::foreman::Echo;
@@ -24,8 +23,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::progress::last_of;
-use super::{Admission, Member, Progress, ProgressTable, TypeConfig};
+use super::snapshots::chunks;
+use super::wire::{
+    AppendAnswer, RemoteError, SnapshotAnswer, SnapshotChunk, VoteAnswer, VoteRequest,
+};
+use super::{Admission, LogId, Member, Progress, ProgressTable, Snapshot, TypeConfig, Vote};
 use crate::config::{RAFT_CALL_LIMIT, RAFT_TRANSFER_LIMIT};
 use crate::contacts::Contacts;
 
@@ -45,25 +47,18 @@ pub(crate) struct Grouped<T> {
 
 /// Asks to append entries; without any, a heartbeat.
 pub(crate) type AppendMessage = Grouped<AppendEntriesRequest<TypeConfig>>;
-/// The answer to it.
-pub(crate) type AppendAnswer = Result<AppendEntriesResponse<u64>, RaftError<u64>>;
 /// Asks for a vote.
-pub(crate) type VoteMessage = Grouped<VoteRequest<u64>>;
-/// The answer to it.
-pub(crate) type VoteAnswer = Result<VoteResponse<u64>, RaftError<u64>>;
+pub(crate) type VoteMessage = Grouped<VoteRequest>;
 /// Asks whether the receiver would vote for the sender.
 pub(crate) type PreVoteMessage = Grouped<PreVoteRequest>;
 /// A piece of a snapshot.
-pub(crate) type SnapshotMessage = Grouped<InstallSnapshotRequest<TypeConfig>>;
-/// The answer to it.
-pub(crate) type SnapshotAnswer =
-    Result<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>>;
+pub(crate) type SnapshotMessage = Grouped<SnapshotChunk>;
 
 /// Describes a member that wants to stand for election.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct PreVoteRequest {
     /// The last entry of the sender's log.
-    pub(crate) last_log_id: Option<LogId<u64>>,
+    pub(crate) last_log_id: Option<LogId>,
 }
 
 /// The response to a pre-vote.
@@ -161,11 +156,6 @@ const ECHO_BYTES: usize = 2 << 10;
 /// How long openraft waits before it tries a member again that could not be reached.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// A member has less than it had acknowledged.
-#[derive(Debug, thiserror::Error)]
-#[error("the member has lost entries that it had acknowledged")]
-struct LostEntries;
-
 /// Makes connections within a group.
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -180,7 +170,7 @@ pub(crate) struct Network {
     /// When each member last responded to this one.
     responses: Arc<Mutex<BTreeMap<u64, Instant>>>,
     /// The members that did not respond to their last heartbeat or entries. A connection cannot keep this, because openraft
-    /// makes a new one for each linearizable read.
+    /// sends heartbeats and entries over different ones.
     silent: Arc<Mutex<BTreeSet<u64>>>,
 }
 
@@ -341,18 +331,14 @@ impl Connection {
         matches!(response, Ok(_) | Err(CallError::Problem(_)))
     }
 
-    async fn send<Req, Resp, E>(
+    /// Makes one of openraft's calls, once this member may take part.
+    async fn send<Req: Serialize, Resp: DeserializeOwned>(
         &self,
-        endpoint: &Endpoint<Grouped<Req>, Result<Resp, E>>,
+        endpoint: &Endpoint<Grouped<Req>, Resp>,
         message: Req,
         action: RPCTypes,
         limit: Duration,
-    ) -> Result<Resp, RPCError<u64, Member, E>>
-    where
-        Req: Serialize,
-        Resp: DeserializeOwned,
-        E: DeserializeOwned + std::error::Error,
-    {
+    ) -> Result<Resp, RPCError<TypeConfig>> {
         let began = Instant::now();
         let timeout_error = || {
             let (id, target) = (self.network.own, self.target);
@@ -366,12 +352,7 @@ impl Connection {
         let (group_id, to) = (self.network.group_id, self.target);
         let message = Grouped { group_id, to, shown, message };
         match self.call(endpoint, &message, limit).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(error)) => Err(RPCError::RemoteError(RemoteError::new_with_node(
-                self.target,
-                self.member.clone(),
-                error,
-            ))),
+            Ok(answer) => Ok(answer),
             Err(CallError::Transport(TransportError::Timeout { .. })) => Err(timeout_error()),
             Err(error @ (CallError::Transport(_) | CallError::Problem(_))) => {
                 Err(RPCError::Unreachable(Unreachable::new(&error)))
@@ -379,69 +360,104 @@ impl Connection {
             Err(error) => Err(RPCError::Network(NetworkError::new(&error))),
         }
     }
+
+    /// Logs when the member falls silent or responds again. openraft retries for as long as the silence lasts.
+    fn note_silence(&self, error: Option<&RPCError<TypeConfig>>) {
+        if !self.network.set_silent(self.target, error.is_some()) {
+            return;
+        }
+        let (raft_id, address) = (self.target, &self.member.address);
+        if let Some(error) = error {
+            tracing::warn!(raft_id, address, %error, "a coordinator does not answer its leader");
+        } else {
+            tracing::info!(raft_id, address, "a coordinator answers again");
+        }
+    }
+
+    /// Sends a snapshot's chunks in order. After a failure, openraft starts again with the first.
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: &Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let mut response = SnapshotResponse::new(vote);
+        for chunk in chunks(vote, snapshot) {
+            response = self
+                .send(&SNAPSHOT, chunk, RPCTypes::InstallSnapshot, RAFT_TRANSFER_LIMIT)
+                .await??;
+            if response.vote > vote {
+                break;
+            }
+        }
+        Ok(response)
+    }
 }
 
-impl RaftNetwork<TypeConfig> for Connection {
+/// openraft pauses before it calls an unreachable member again.
+impl From<RemoteError> for RPCError<TypeConfig> {
+    fn from(error: RemoteError) -> RPCError<TypeConfig> {
+        Unreachable::new(&error).into()
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for Connection {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         message: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, Member, RaftError<u64>>> {
-        let (vote, prev, last) = (message.vote, message.prev_log_id, last_of(&message));
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let (vote, prev, last) = (message.vote, message.prev_log_id, message.last_log_id());
         let limit = if message.entries.is_empty() { RAFT_CALL_LIMIT } else { RAFT_TRANSFER_LIMIT };
-        let answer = self.send(&APPEND, message, RPCTypes::AppendEntries, limit).await;
-        // Said when it changes: openraft tries again for as long as that lasts.
-        let is_silent = matches!(&answer, Err(error) if !matches!(error, RPCError::RemoteError(_)));
-        let has_changed = self.network.set_silent(self.target, is_silent);
-        let (raft_id, address) = (self.target, &self.member.address);
-        match &answer {
-            Err(error) if is_silent && has_changed => {
-                tracing::warn!(raft_id, address, %error, "a coordinator does not answer its leader");
-            }
-            _ if has_changed => {
-                tracing::info!(raft_id, address, "a coordinator answers again")
-            }
-            _ => {}
-        }
-        let answer = answer?;
+
+        // Calls overlap, so what the member acknowledges after this one has left proves nothing about its response.
         let progress = &self.network.progress;
-        match &answer {
-            AppendEntriesResponse::Success => progress.note(self.target, vote.leader_id, last),
-            AppendEntriesResponse::PartialSuccess(last) => {
-                progress.note(self.target, vote.leader_id, *last);
-            }
-            AppendEntriesResponse::Conflict if progress.has_lost(self.target, &vote, prev) => {
+        let is_conflict_a_loss = progress.has_lost(self.target, &vote, prev);
+        let answer = self.send(&APPEND, message, RPCTypes::AppendEntries, limit).await;
+        self.note_silence(answer.as_ref().err());
+
+        let Some(result) = answer??.into_result(prev, last) else {
+            return Err(Unreachable::from_string("the member refuses the start of the log").into());
+        };
+        match &result {
+            Ok(accepted) => progress.note(self.target, vote.leader_id, *accepted),
+            Err(AppendError::Conflict { .. }) if is_conflict_a_loss => {
                 // Raft can't go on with such a member. One of this release would have asked before it took part.
                 tracing::error!(member = %self.member, "the member has lost entries that it had acknowledged: its disk was put back to an earlier time. Remove its directory, and it joins anew");
-                return Err(RPCError::Unreachable(Unreachable::new(&LostEntries)));
+                return Err(Unreachable::from_string("the member has lost entries").into());
             }
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {}
+            Err(_) => {}
         }
-        Ok(answer)
+        Ok(result)
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        message: InstallSnapshotRequest<TypeConfig>,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
-    ) -> Result<
-        InstallSnapshotResponse<u64>,
-        RPCError<u64, Member, RaftError<u64, InstallSnapshotError>>,
-    > {
-        self.send(&SNAPSHOT, message, RPCTypes::InstallSnapshot, RAFT_TRANSFER_LIMIT).await
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        tokio::select! {
+            biased;
+            closed = cancel => Err(closed.into()),
+            response = self.send_snapshot(vote, &snapshot) => Ok(response?),
+        }
     }
 
     async fn vote(
         &mut self,
-        message: VoteRequest<u64>,
+        request: openraft::raft::VoteRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<VoteResponse<u64>, RPCError<u64, Member, RaftError<u64>>> {
-        let answer = self.send(&VOTE, message, RPCTypes::Vote, RAFT_CALL_LIMIT).await?;
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let message = VoteRequest { vote: request.vote, last_log_id: request.last_log_id };
+        let answer = self.send(&VOTE, message, RPCTypes::Vote, RAFT_CALL_LIMIT).await??;
         self.network.progress.note_vote(self.target, answer.vote.leader_id);
         Ok(answer)
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(RETRY))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(RETRY)))
     }
 }

@@ -10,33 +10,33 @@
 //! leader may have it remove entries, but that comes with a later vote.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
+use openraft::RaftLogReader as _;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage as _;
-use openraft::{ErrorSubject, ErrorVerb, LeaderId, LogId, Vote};
 use parking_lot::Mutex;
 use plinth_store::Store;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::log::{Failure, failure};
-use super::{LogStore, TypeConfig, machine};
+use super::{LeaderId, LogId, LogStore, TypeConfig, Vote, machine};
 
 /// What a member has shown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     /// The highest vote that it has given.
-    vote: Option<LeaderId<u64>>,
+    vote: Option<LeaderId>,
     /// A leader, and the last entry that the member has acknowledged to it or, leading, has sent.
-    log: Option<(LeaderId<u64>, LogId<u64>)>,
+    log: Option<(LeaderId, LogId)>,
 }
 
 /// What a store holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredProgress {
-    vote: Option<LeaderId<u64>>,
-    last: Option<LogId<u64>>,
+    vote: Option<LeaderId>,
+    last: Option<LogId>,
 }
 
 impl StoredProgress {
@@ -44,13 +44,12 @@ impl StoredProgress {
     ///
     /// # Errors
     /// The disk's refusal, or a damaged record.
-    pub(crate) async fn read(store: &Arc<dyn Store>) -> Result<StoredProgress, Failure> {
+    pub(crate) async fn read(store: &Arc<dyn Store>) -> io::Result<StoredProgress> {
         let mut log = LogStore::new(Arc::clone(store));
         let vote = log.read_vote().await?;
         let state = log.get_log_state().await?;
         // The log is cut behind a snapshot only after that is durable.
-        let applied = machine::applied(&**store)
-            .map_err(failure(ErrorSubject::Snapshot(None), ErrorVerb::Read))?;
+        let applied = machine::applied(&**store).map_err(io::Error::other)?;
         let last = state.last_log_id.max(applied);
         Ok(StoredProgress { vote: vote.map(|vote| vote.leader_id), last })
     }
@@ -102,14 +101,14 @@ impl ProgressTable {
     }
 
     /// A member has given this vote, or one above it.
-    pub(crate) fn note_vote(&self, member: u64, vote: LeaderId<u64>) {
+    pub(crate) fn note_vote(&self, member: u64, vote: LeaderId) {
         let mut all = self.0.lock();
         let known = all.entry(member).or_default();
         known.vote = known.vote.max(Some(vote));
     }
 
     /// A member has everything that a leader has entered up to here.
-    pub(crate) fn note(&self, member: u64, leader: LeaderId<u64>, last: Option<LogId<u64>>) {
+    pub(crate) fn note(&self, member: u64, leader: LeaderId, last: Option<LogId>) {
         self.note_vote(member, leader);
         let mut all = self.0.lock();
         let known = all.entry(member).or_default();
@@ -119,27 +118,16 @@ impl ProgressTable {
     /// A leader has sent this, which it had on its own disk before.
     pub(crate) fn note_leader(&self, sent: &AppendEntriesRequest<TypeConfig>) {
         let leader = sent.vote.leader_id;
-        self.note(leader.node_id, leader, last_of(sent));
+        self.note(leader.node_id, leader, sent.last_log_id());
     }
 
     /// Whether a member that says that it lacks the entry at which a leader's message begins has acknowledged it to
     /// that leader before.
     #[must_use]
-    pub(crate) fn has_lost(
-        &self,
-        member: u64,
-        vote: &Vote<u64>,
-        entry: Option<LogId<u64>>,
-    ) -> bool {
+    pub(crate) fn has_lost(&self, member: u64, vote: &Vote, entry: Option<LogId>) -> bool {
         let known = self.of(member).and_then(|known| known.log);
         known.is_some_and(|(leader, last)| leader == vote.leader_id && entry <= Some(last))
     }
-}
-
-/// The last entry that a follower has which takes this message.
-#[must_use]
-pub(crate) fn last_of(sent: &AppendEntriesRequest<TypeConfig>) -> Option<LogId<u64>> {
-    sent.entries.last().map(|entry| entry.log_id).or(sent.prev_log_id)
 }
 
 /// Whether a member's store is what it was.
@@ -156,7 +144,7 @@ pub(crate) enum Trust {
 /// What this member's store held at its start, and whether it is trusted. A clone is the same.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
-    stored: StoredProgress,
+    stored: Arc<StoredProgress>,
     trust: watch::Sender<Trust>,
 }
 
@@ -164,7 +152,7 @@ impl Admission {
     /// Of a store of which this is known.
     #[must_use]
     pub(crate) fn new(stored: StoredProgress, trust: Trust) -> Admission {
-        Admission { stored, trust: watch::Sender::new(trust) }
+        Admission { stored: Arc::new(stored), trust: watch::Sender::new(trust) }
     }
 
     /// Takes up what others know of this member, once that is enough to go by.
@@ -193,15 +181,15 @@ impl Admission {
 mod tests {
     use super::*;
 
-    const fn leader(term: u64, node_id: u64) -> LeaderId<u64> {
+    const fn leader(term: u64, node_id: u64) -> LeaderId {
         LeaderId { term, node_id }
     }
 
-    fn entry(term: u64, by: u64, index: u64) -> Option<LogId<u64>> {
+    fn entry(term: u64, by: u64, index: u64) -> Option<LogId> {
         Some(LogId::new(leader(term, by), index))
     }
 
-    fn store(vote: LeaderId<u64>, last: Option<LogId<u64>>) -> StoredProgress {
+    fn store(vote: LeaderId, last: Option<LogId>) -> StoredProgress {
         StoredProgress { vote: Some(vote), last }
     }
 

@@ -3,19 +3,18 @@
 use std::sync::Arc;
 
 use openraft::storage::{RaftLogStorage as _, RaftStateMachine as _};
-use openraft::testing::{StoreBuilder, Suite};
-use openraft::{CommittedLeaderId, LogId, RaftSnapshotBuilder as _, SnapshotMeta};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{RaftSnapshotBuilder as _, StorageError};
 use plinth_runtime::Runtime;
 use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
 
-use super::log::Failure;
-use super::{LogStore, Machine, TypeConfig};
+use super::{LeaderId, LogId, LogStore, Machine, SnapshotMeta, TypeConfig};
 use crate::founding::TABLES;
 
 struct OnSimulatedDisk;
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, SimulatedDisk> for OnSimulatedDisk {
-    async fn build(&self) -> Result<(SimulatedDisk, LogStore, Machine), Failure> {
+    async fn build(&self) -> Result<(SimulatedDisk, LogStore, Machine), StorageError<TypeConfig>> {
         let random = Runtime::real().random();
         let disk = SimulatedDisk::new("machine", random, DiskDelays::none(), None);
         let store = disk.open_journal("/store".as_ref(), TABLES).await.unwrap().store;
@@ -25,9 +24,9 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, SimulatedDisk> for OnSimulatedD
     }
 }
 
-#[test]
-fn the_store_keeps_what_raft_expects_of_it() {
-    Suite::test_all(OnSimulatedDisk).unwrap();
+#[tokio::test]
+async fn the_store_keeps_what_raft_expects_of_it() {
+    Suite::test_all(OnSimulatedDisk).await.unwrap();
 }
 
 /// Raft removes what a snapshot replaces while that one is still being written.
@@ -35,7 +34,7 @@ fn the_store_keeps_what_raft_expects_of_it() {
 async fn no_entry_goes_before_the_snapshot_that_replaces_it_is_durable() {
     let (_disk, log, mut machine) = OnSimulatedDisk.build().await.unwrap();
     let mut log = log.behind(machine.saved());
-    let at = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+    let at = |index| LogId::new(LeaderId { term: 1, node_id: 1 }, index);
     let received = machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     let meta = SnapshotMeta { last_log_id: Some(at(7)), ..received.meta };
 

@@ -1,6 +1,7 @@
 //! The world as openraft sees it: tasks in the service's scope, tokio's clock, and the runtime's
 //! randomness, so that a simulation decides all three.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -8,9 +9,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
+use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
+use openraft::{AsyncRuntime, OptionalSend, OptionalSync};
+use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
 use plinth_runtime::{Random, Runtime, Scope};
-use rand_core_06::{Error, RngCore};
+use rand::TryRng;
+use tokio::sync::watch;
 
 use crate::config::RAFT_TRANSFER_LIMIT;
 
@@ -31,21 +35,19 @@ fn random() -> Arc<dyn Random> {
 /// The runtime's randomness in the form that openraft takes.
 pub(crate) struct WorldRng(Arc<dyn Random>);
 
-impl RngCore for WorldRng {
-    fn next_u32(&mut self) -> u32 {
-        (self.0.next_u64() >> 32) as u32
+impl TryRng for WorldRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok((self.0.next_u64() >> 32) as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        self.0.next_u64()
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(self.0.next_u64())
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        rand_core_06::impls::fill_bytes_via_next(self, bytes);
-    }
-
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Error> {
-        self.fill_bytes(bytes);
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        bytes.fill_with(|| self.0.next_u64().to_le_bytes()[0]);
         Ok(())
     }
 }
@@ -72,9 +74,9 @@ impl<T> Future for JoinHandle<T> {
     }
 }
 
-/// Our [`AsyncRuntime`].
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct World;
+/// Our [`AsyncRuntime`]. Raft uses only its associated functions, so a coordinator never creates a value.
+#[derive(Debug)]
+pub(crate) struct World(TokioRuntime);
 
 impl AsyncRuntime for World {
     type JoinError = JoinError;
@@ -84,9 +86,10 @@ impl AsyncRuntime for World {
     type TimeoutError = tokio::time::error::Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = tokio::time::Timeout<T>;
     type ThreadLocalRng = WorldRng;
-    type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiver<T: OptionalSend> = tokio::sync::oneshot::Receiver<T>;
-    type OneshotReceiverError = tokio::sync::oneshot::error::RecvError;
+    type Mpsc = TokioMpsc;
+    type Watch = World;
+    type Oneshot = TokioOneshot;
+    type Mutex<T: OptionalSend + 'static> = TokioMutex<T>;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -112,14 +115,14 @@ impl AsyncRuntime for World {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        tokio::time::sleep_until(deadline)
+        TokioRuntime::sleep_until(deadline)
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        // openraft uses this for its calls, and allows them only one heartbeat interval. That is less than a round trip
+        // openraft warns of each call that takes longer than a heartbeat interval. That is less than a round trip
         // between regions or a sync on a busy disk, so the limits in `network.rs` apply instead.
         tokio::time::timeout(duration.max(RAFT_TRANSFER_LIMIT), future)
     }
@@ -128,7 +131,7 @@ impl AsyncRuntime for World {
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        tokio::time::timeout_at(deadline, future)
+        TokioRuntime::timeout_at(deadline, future)
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {
@@ -139,11 +142,55 @@ impl AsyncRuntime for World {
         WorldRng(random())
     }
 
-    fn oneshot<T>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>)
-    where
-        T: OptionalSend,
-    {
-        TokioRuntime::oneshot()
+    fn new(threads: usize) -> World {
+        World(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
+}
+
+/// Gives Raft's metrics tokio's own receivers. openraft's wrappers hide most of their methods.
+impl Watch for World {
+    type Sender<T: OptionalSend + OptionalSync> = watch::Sender<T>;
+    type Receiver<T: OptionalSend + OptionalSync> = watch::Receiver<T>;
+    type Ref<'a, T: OptionalSend + 'a> = watch::Ref<'a, T>;
+
+    fn channel<T: OptionalSend + OptionalSync>(value: T) -> (Self::Sender<T>, Self::Receiver<T>) {
+        watch::channel(value)
+    }
+}
+
+impl<T: OptionalSend + OptionalSync> WatchSender<World, T> for watch::Sender<T> {
+    fn send(&self, value: T) -> Result<(), SendError<T>> {
+        watch::Sender::send(self, value).map_err(|error| SendError(error.0))
+    }
+
+    fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
+        watch::Sender::send_if_modified(self, modify)
+    }
+
+    fn borrow_watched(&self) -> watch::Ref<'_, T> {
+        self.borrow()
+    }
+
+    fn subscribe(&self) -> watch::Receiver<T> {
+        watch::Sender::subscribe(self)
+    }
+}
+
+impl<T: OptionalSend + OptionalSync> WatchReceiver<World, T> for watch::Receiver<T> {
+    async fn changed(&mut self) -> Result<(), RecvError> {
+        watch::Receiver::changed(self).await.map_err(|_| RecvError(()))
+    }
+
+    fn borrow_watched(&self) -> watch::Ref<'_, T> {
+        self.borrow()
+    }
+
+    fn borrow_and_update(&mut self) -> watch::Ref<'_, T> {
+        watch::Receiver::borrow_and_update(self)
     }
 }
 

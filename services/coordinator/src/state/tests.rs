@@ -192,12 +192,15 @@ fn nothing_happens_before_the_founding_and_it_happens_once() {
     assert_eq!(state, before);
 }
 
+/// The logs of earlier releases contain this command, which a leader wrote before its first read.
 #[test]
 fn a_mark_changes_nothing() {
     let mut state = ClusterState::default();
     let mark = |state: &mut ClusterState| {
         let before = state.clone();
-        refusal(state.apply(Command::mark()));
+        let (expected, parameters) = (ConfigVersion(u64::MAX), Parameters::default());
+        let what = "nothing".to_owned();
+        refusal(state.apply(Command::Configure { expected, parameters, what, events: Vec::new() }));
         assert_eq!(*state, before);
     };
     mark(&mut state);

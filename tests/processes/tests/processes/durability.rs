@@ -106,7 +106,7 @@ fn coordinators_sync_every_vote_before_they_give_it() -> Outcome {
     ensure!(others.len() == 2, "{coordinators:?}");
     let tracers = others.iter().map(|other| Strace::attach(&[other.os_pid]));
     let tracers = tracers.collect::<anyhow::Result<Vec<_>>>()?;
-    // Frozen and not killed: one that is started again at once goes on leading without a vote.
+    // Frozen and not killed: one that is started again at once may be elected again.
     signal(leader.os_pid, Signal::STOP)?;
     let elected = eventually("another leader", || {
         let status = cluster.status()?;

@@ -170,8 +170,8 @@ fn excluded_leader_does_not_win_the_election_after_its_own_transfer() {
 
 /// Returns the longest pause if the leader's disk refuses writes. A silent coordinator delays each of its restarts, so that its
 /// foreman sees no crash loop.
-fn pause_under_leader_with_full_disk(control: Option<&str>) -> Duration {
-    let mut trial = start(5, Role::Leader, control);
+fn pause_under_leader_with_full_disk() -> Duration {
+    let mut trial = start(5, Role::Leader, None);
     let mut others = trial.testbed.other_than(&trial.victim);
     others.retain(|node| *node != trial.peer && *node != trial.entry);
     switch_on_at_coordinator(&trial, &others[0], UNRESPONSIVE);
@@ -183,12 +183,21 @@ fn pause_under_leader_with_full_disk(control: Option<&str>) -> Duration {
 
 #[test]
 fn leader_with_a_full_disk_does_not_resume_after_its_restart() {
-    let pauses =
-        [None, Some("coordinator.resumes_without_write")].map(pause_under_leader_with_full_disk);
+    // One election and one recovery suffice.
+    let pause = pause_under_leader_with_full_disk();
+    assert!(pause <= UNREACHABLE_PAUSE / 2, "{pause:?}");
+}
 
-    // One election and one recovery suffice. In the control, the pause lasts until another coordinator happens to win.
-    let bound = UNREACHABLE_PAUSE / 2;
-    assert!(pauses[0] <= bound && pauses[1] > bound, "{pauses:?}");
+/// A leader that continued in its term could know less to be committed than it has served before.
+#[test]
+fn restarted_leader_does_not_continue_its_term() {
+    let mut trial = start(3, Role::Leader, None);
+    let before = trial.testbed.leadership(&trial.entry);
+    let coordinator = format!("coordinator-1@{}", before.node).parse().expect("a service");
+    assert!(trial.testbed.cluster.kill(&coordinator));
+
+    trial.testbed.pass(ms(3_000));
+    assert!(trial.testbed.leadership(&trial.entry).term > before.term);
 }
 
 /// Returns true if commits resume although the next director's node can run no log, and it cannot call one of the others.

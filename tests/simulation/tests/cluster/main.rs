@@ -22,6 +22,7 @@ mod moves;
 mod overload;
 mod pauses;
 mod relays;
+mod removals;
 mod replaced;
 mod restarts;
 mod scale;

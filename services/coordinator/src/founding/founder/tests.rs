@@ -123,6 +123,7 @@ async fn a_task_woken_by_a_membership_change_sees_the_new_members() {
     let (_host, _disk, node) = node().await;
     let group = lead_alone(&node).await;
     let me = node.env.as_member(group.raft_id);
+    drop(group.metrics().wait_for(|it| it.vote.committed && it.state == ServerState::Leader).await);
     for number in 1..=1_000 {
         let mut metrics = group.metrics();
         metrics.mark_unchanged();
