@@ -234,6 +234,15 @@ impl SimulatedDisk {
         self.state.lock().corrupt_block(directory, random, noticed)
     }
 
+    /// Turns one bit in each append to a data file that contains `text`, as a disk does that does
+    /// not notice. The bit is within the text, so another call does not undo the damage.
+    ///
+    /// # Panics
+    /// The text is empty.
+    pub fn flip_in_data_files(&self, text: &[u8]) {
+        self.state.lock().flip_in_data_files(text);
+    }
+
     /// Damages a store as a whole: it can't be opened any more. Answers whether there is one.
     pub fn corrupt_store(&self, directory: &Path) -> bool {
         self.state.lock().corrupt_store(directory)

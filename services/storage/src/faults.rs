@@ -200,6 +200,16 @@ pub(crate) fn on_referred_files(runtime: &Runtime, referred: &mut ReferredFiles)
     }
 }
 
+/// The reclaimer does not learn of a shortage, and so never rewrites a file that is mostly live.
+pub(crate) fn on_shortage(runtime: &Runtime, is_short: bool) -> bool {
+    is_short && !runtime.fault("storage.keeps_live_files")
+}
+
+/// A repair overlooks the damaged records.
+pub(crate) fn on_damaged_records<T>(runtime: &Runtime, records: Vec<T>) -> Vec<T> {
+    if runtime.fault("storage.skips_repair") { Vec::new() } else { records }
+}
+
 /// The disk seems to have no space for history.
 pub(crate) fn on_spare_bytes(runtime: &Runtime, bytes: u64) -> u64 {
     if runtime.fault("storage.keeps_no_history") { 0 } else { bytes }

@@ -19,6 +19,7 @@ use self::space::FileGarbage;
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::env::{Env, disk_failed};
+use crate::faults;
 use crate::reclaimer::{Reclaimer, Round, Space};
 use crate::refusal::Refusal;
 use crate::retention;
@@ -159,6 +160,7 @@ impl FileCollector {
         let disk = self.env.disk_space();
         let free_bytes = disk.map_or(u64::MAX, |disk| disk.free_bytes);
         let is_short = disk.is_some_and(|disk| free_bytes < disk.reserve() + disk.reserve() / 4);
+        let is_short = faults::on_shortage(self.env.runtime(), is_short);
         self.is_short = is_short;
         let space = Space { spare_bytes, free_bytes, is_short, history_bytes, hold_bytes };
 

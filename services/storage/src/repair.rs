@@ -25,6 +25,7 @@ use plinth_types::{Key, KeyRange, Row, Version};
 use crate::background::InFlight;
 use crate::command::{refuse, respond};
 use crate::env::Env;
+use crate::faults;
 use crate::refusal::Refusal;
 use crate::row;
 use crate::shards::Shards;
@@ -128,7 +129,7 @@ async fn repair(
     let key = request.key.clone();
     let damaged = env.read_archive(move |store| find_damage(store, key, scrubbed)).await?;
 
-    for record in damaged {
+    for record in faults::on_damaged_records(env.runtime(), damaged) {
         let Some(row) = fetch(env, request, &record.reference, committed).await else { continue };
         let mut batch = Batch::new();
         record.place.rewrite(&mut batch, request.key.as_bytes(), &row);

@@ -58,6 +58,8 @@ pub struct Shape {
     pub disks: DiskDelays,
     /// True if the disks have a size, and report their free space.
     pub has_finite_disks: bool,
+    /// The bytes of a finite disk that each byte of a value file takes.
+    pub value_file_weight: usize,
     /// What the cluster begins with.
     pub parameters: Parameters,
     /// The limits of its services.
@@ -81,6 +83,7 @@ impl Default for Shape {
             protected: &[],
             disks: DiskDelays::default(),
             has_finite_disks: false,
+            value_file_weight: 1,
             parameters: Parameters::default(),
             tuning: Tuning::default(),
             from: None,
@@ -191,7 +194,7 @@ impl Cluster {
         };
         let node = |id: NodeId| Node {
             disk: world.disk(id.as_str(), shape.disks.clone()),
-            capacity: shape.has_finite_disks.then(Capacity::default),
+            capacity: shape.has_finite_disks.then(|| Capacity::new(shape.value_file_weight)),
             id,
             running: Running::default(),
             views: Arc::default(),

@@ -2,7 +2,8 @@
 //!
 //! A run stores a few megabytes at most, but the product's reserve has at least 64 MiB. A disk is therefore made tight
 //! by *other files*, which take all but the wanted space. Stored bytes are not scaled, because the director compares
-//! the free space with the sizes of shards and backlogs.
+//! the free space with the sizes of shards and backlogs. Only data files can have a *weight*, because
+//! commits resume no sooner than 25 MiB above the reserve, and a run must be able to free that much.
 //!
 //! An append to a data file counts as a row. A row takes the length of its key and value, from the moment that its write is queued. The few writes that a crash
 //! loses are not corrected.
@@ -16,6 +17,7 @@ use futures::future::{BoxFuture, ready};
 use futures::{FutureExt as _, TryFutureExt as _};
 use parking_lot::{Mutex, MutexGuard};
 use plinth_runtime::{DiskSpace, DiskSpaces};
+use plinth_store::data_files::FILES;
 use plinth_store::{
     Batch, Change, Direction, DirectoryLock, Disk, Durability, OpenedJournal, Reader, ScanLimit,
     Scanned, Store, StoreError, Table,
@@ -30,15 +32,16 @@ pub(crate) fn reserve() -> u64 {
 }
 
 /// The space on one node's disk. A clone refers to the same disk.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Capacity(Arc<Mutex<Usage>>);
 
-#[derive(Default)]
 struct Usage {
     stores: BTreeMap<PathBuf, StoreUsage>,
     /// The bytes of files that do not belong to the cluster.
     other_files: u64,
     ballasts: BTreeMap<PathBuf, u64>,
+    /// The bytes that each byte of a data file takes.
+    file_weight: usize,
 }
 
 #[derive(Default)]
@@ -66,7 +69,9 @@ impl Usage {
 
     /// Counts a batch, or refuses it whole.
     fn write(&mut self, directory: &Path, batch: &Batch) -> Result<(), StoreError> {
+        let file_weight = self.file_weight;
         let added = |change: &Change| match change {
+            Change::Put(FILES, key, value) => key.len() + value.len() * file_weight,
             Change::Put(_, key, value) => key.len() + value.len(),
             Change::Delete(..) | Change::DeleteRange(..) => 0,
         };
@@ -96,6 +101,12 @@ impl Usage {
 }
 
 impl Capacity {
+    /// Returns an empty disk.
+    pub(crate) fn new(file_weight: usize) -> Capacity {
+        let usage = Usage { stores: BTreeMap::new(), other_files: 0, file_weight };
+        Capacity(Arc::new(Mutex::new(usage)))
+    }
+
     fn lock(&self) -> MutexGuard<'_, Usage> {
         self.0.lock()
     }
@@ -276,7 +287,7 @@ mod tests {
 
     #[test]
     fn rows_take_space_until_they_are_deleted_and_a_write_must_fit() {
-        let (capacity, path) = (Capacity::default(), Path::new("store"));
+        let (capacity, path) = (Capacity::new(1), Path::new("store"));
         capacity.lock().stores.entry(path.to_owned()).or_default();
         capacity.leave(10);
         let write = |change| capacity.lock().write(path, &Batch(vec![change]));

@@ -1,7 +1,7 @@
 //! The rare paths that a campaign has to take. What it never takes, it has not tested.
 
 /// Every mark that is expected to be passed in some seed of a long campaign.
-pub const ALL: [&str; 162] = [
+pub const ALL: [&str; 164] = [
     "backup.expired",
     "backup.half_restore_undone",
     "backup.interrupted",
@@ -137,6 +137,7 @@ pub const ALL: [&str; 162] = [
     "operator.recovered_config_team",
     "operator.recovered_without_logs",
     "operator.shard_emptied",
+    "operator.space_reclaimed",
     "quiet_ranges.compacted",
     "quiet_ranges.expired",
     "quiet_ranges.served",
@@ -157,6 +158,7 @@ pub const ALL: [&str; 162] = [
     "storage.history_copied",
     "storage.moves_values",
     "storage.removes_value_file",
+    "storage.repairs_value",
     "storage.resumes_below_floor",
     "storage.slices_deletion",
     "storage.succession",

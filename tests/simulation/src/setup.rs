@@ -89,8 +89,8 @@ impl Setup {
     /// Returns the default setup of a seed. One seed in sixteen has rare faults, and one in seven of the others is a
     /// [`Variant`] with an operator or few copies. Two in nine of the remaining seeds have lasting faults, and then one in
     /// seventeen has tenants. Of the rest, about one in eight each loses a node, drains nodes, changes parameters, changes
-    /// coordinators and changes shards, and one in sixteen each has fixed shards and balances load. One seed in six
-    /// adds a standby.
+    /// coordinators and changes shards, and one in sixteen each has fixed shards and balances load. Three in
+    /// forty of them are about value files. One seed in six adds a standby.
     #[must_use]
     pub fn of(seed: u64) -> Setup {
         Setup { adds_standby: seed % 6 == 2, ..Setup::of_cluster(seed) }
@@ -115,6 +115,12 @@ impl Setup {
             3 | 13 => Setup::changing_shards(seed / 16),
             5 => Setup::with_fixed_shards(),
             11 => Setup::balancing_load(),
+            7 | 15 => match seed / 64 % 5 {
+                2 => Variant::TightDeletion.setup(seed),
+                3 => Variant::TightOverwrites.setup(seed),
+                4 => Variant::DamagedValues.setup(seed),
+                _ => Setup::default(),
+            },
             RARE => Setup::rare(seed / 16),
             _ => Setup::default(),
         }
@@ -142,13 +148,18 @@ impl Setup {
         }
     }
 
+    /// Returns true if an operator who tests the value files is the only user.
+    pub(crate) fn is_about_value_files(&self) -> bool {
+        self.variant.is_some_and(Variant::is_about_value_files)
+    }
+
     /// Controls of other parts run without a backup, which would only slow them down.
     pub(crate) fn has_backup(&self) -> bool {
         if let Some(scenario) = &self.scenario {
             return scenario.has_backup;
         }
-        // The time that this saves pays for the lasting faults, and for the tenants' floods.
-        if self.lasting.is_some() || self.has_tenants() {
+        // The time that this saves pays for the lasting faults, the tenants' floods, and the large values.
+        if self.lasting.is_some() || self.has_tenants() || self.is_about_value_files() {
             return false;
         }
         let allowed = [

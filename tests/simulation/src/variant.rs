@@ -1,4 +1,5 @@
-//! Variants of a seed: clusters with few copies, losses that need an operator, old format levels, lasting faults, and tenants.
+//! Variants of a seed: clusters with few copies, losses that need an operator, old format levels,
+//! lasting faults, tenants, and trouble with value files.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,13 +8,14 @@ use clap::ValueEnum;
 use plinth_simulation::When;
 use plinth_system_config::PREVIOUS_RELEASE_LEVEL;
 
+use crate::operator::shape_tight_disks;
 use crate::setup::Setup;
 
 /// One seed in this many is a variant. It shares no factor with the moduli that choose a seed's latency and setup.
 const SHARE: u64 = 7;
 /// The seeds of variants form this many parts: one for each variant before [`Variant::Level4`], and
 /// the others for the [`OLD_LEVELS`]. The number shares no factor with those moduli either.
-/// [`Variant::Lasting`] and [`Variant::Tenants`] have shares of their own.
+/// [`Variant::Lasting`] and all later variants have shares of their own.
 const SHARING: u64 = 13;
 /// These take turns in their parts.
 const OLD_LEVELS: [Variant; 6] = [
@@ -75,6 +77,12 @@ pub enum Variant {
     Lasting,
     /// A greedy tenant floods the gateways beside a modest one.
     Tenants,
+    /// Tenants whose values share files fill the disks, and one of them is deleted.
+    TightDeletion,
+    /// One of those tenants overwrites more than the disks have space for.
+    TightOverwrites,
+    /// Single values are damaged on every replica, while clients read and overwrite them.
+    DamagedValues,
 }
 
 impl Variant {
@@ -128,8 +136,19 @@ impl Variant {
             Variant::Lasting => Setup::lasting(seed),
             // With the knobs' small queues, the cluster itself would refuse the modest tenant.
             Variant::Tenants => Setup { knobs: false, ..Setup::default() },
+            Variant::TightDeletion | Variant::TightOverwrites => {
+                let mut setup = with_crashes();
+                shape_tight_disks(&mut setup.shape);
+                setup
+            }
+            Variant::DamagedValues => with_crashes(),
         };
         Setup { variant: Some(self), changes_parameters: Some(false), ..setup }
+    }
+
+    /// Returns true if the variant is about value files. Its operator is then the only user.
+    pub(crate) const fn is_about_value_files(self) -> bool {
+        matches!(self, Variant::TightDeletion | Variant::TightOverwrites | Variant::DamagedValues)
     }
 
     /// Returns true if faults continue until an operator has finished.
@@ -166,6 +185,13 @@ fn recorded(level: u32, number: u64) -> Setup {
 
 fn harmless(setup: Setup) -> Setup {
     Setup { faults: HARMLESS.map(str::to_owned).to_vec(), knobs: false, ..setup }
+}
+
+/// The faults are kills and power cuts, which stay frequent while the operator allows them.
+fn with_crashes() -> Setup {
+    let faults = ["kill", "kill several", "power loss"].map(str::to_owned).to_vec();
+    let chaos = Duration::from_secs(20)..=Duration::from_secs(35);
+    Setup { faults, chaos, knobs: false, ..Setup::default() }
 }
 
 /// With one or two copies, the cluster has that many nodes beside those of the config team.

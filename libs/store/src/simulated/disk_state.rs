@@ -14,7 +14,8 @@ use tokio::time::Instant;
 use super::schedule::{Group, Pending, Schedule};
 use super::stored::{self, Stored};
 use super::{DiskCounts, DiskDelays, DiskEvent, DiskHook, at_most, handle_is_gone, io};
-use crate::{Batch, Durability, StoreError, Table, undeclared_table};
+use crate::data_files::FILES;
+use crate::{Batch, Direction, Durability, StoreError, Table, undeclared_table};
 
 /// The most rows that a damaged block has.
 const BLOCK_ROWS: usize = 8;
@@ -439,6 +440,19 @@ impl DiskState {
         }
         let rows = keys.len();
         keys.into_iter().next().map(|first| (table, first, rows))
+    }
+
+    pub(super) fn flip_in_data_files(&mut self, text: &[u8]) {
+        for (directory, store) in &mut self.stores {
+            let Stored::Tables(content) = &mut store.content else { continue };
+            let appends =
+                content.scan(directory, FILES, (&[], None), Direction::Forward, usize::MAX);
+            for (extent, bytes) in appends.unwrap_or_default() {
+                if let Some(offset) = bytes.windows(text.len()).position(|part| part == text) {
+                    content.flip(FILES, &extent, offset * 8);
+                }
+            }
+        }
     }
 
     /// What is in a directory and would be there after the loss of power.

@@ -45,6 +45,8 @@ pub(crate) enum Directive {
     Wipe(Vec<ServiceRef>),
     /// Kills storages and damages a block of users' rows in each.
     Corrupt(Vec<ServiceRef>),
+    /// Changes a byte in each record of a node's value files that contains this text.
+    FlipValues(NodeId, String),
     /// The nodes lose their power, and everything that they have not synced.
     PowerOff(Vec<NodeId>),
     /// Every sync takes exactly this long.
@@ -123,6 +125,7 @@ impl Nemesis {
             Directive::Corrupt(storages) => {
                 storages.iter().for_each(|storage| _ = self.corrupt_rows(cluster, storage));
             }
+            Directive::FlipValues(node, text) => self.flip_values(cluster, node, text),
             Directive::PowerOff(nodes) => {
                 for node in nodes {
                     let Ok(disk) = cluster.node(node).map(|node| node.disk.clone()) else {
@@ -156,6 +159,13 @@ impl Nemesis {
         } else if self.kill(cluster, director, sim.elapsed()) {
             self.note(sim.elapsed(), &format!("killed {director}"));
         }
+    }
+
+    fn flip_values(&self, cluster: &Cluster, node: &NodeId, text: &str) {
+        let Ok(found) = cluster.node(node) else { return };
+        found.disk.flip_in_data_files(text.as_bytes());
+        self.weather.damage(node);
+        self.history.record().threats.has_damaged_rows = true;
     }
 
     /// Kills a storage and damages a block of its users' rows. Returns `None` if no such block was found.

@@ -8,13 +8,19 @@
 //! | `levels` | checks and raises the format level |
 //! | `interruptions` | aims faults at the phases of a recorded cluster's first recovery |
 //! | `recorded_keys` | checks that cluster's keys |
+//! | `values` | writes and checks values that are stored in files |
+//! | `tight_disks` | uses up the disks with such values, and requires the space of their garbage |
+//! | `damaged_values` | damages such values on every replica, and requires their repair |
 
 mod config_losses;
+mod damaged_values;
 mod data_losses;
 mod interruptions;
 mod ledger;
 mod levels;
 mod recorded_keys;
+mod tight_disks;
+mod values;
 
 use std::sync::mpsc::Sender;
 use std::time::Duration;
@@ -30,6 +36,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::tight_disks::shape_tight_disks;
 use crate::backup::Backup;
 use crate::nemesis::Directive;
 use crate::recording::Recording;
@@ -114,6 +121,9 @@ impl Operator {
                 Some(Variant::LostConfigTeam) => config_losses::lose_config_team(&shift).await,
                 Some(Variant::LostConfig) => config_losses::lose_config(&shift).await,
                 Some(Variant::Level27) => levels::raise(&shift).await,
+                Some(Variant::TightDeletion) => tight_disks::delete_tenant(&shift).await,
+                Some(Variant::TightOverwrites) => tight_disks::overwrite_tenant(&shift).await,
+                Some(Variant::DamagedValues) => damaged_values::damage_values(&shift).await,
                 _ => match &self.recording {
                     Some(recording) => levels::migrate(&shift, recording).await,
                     None => Ok(()),

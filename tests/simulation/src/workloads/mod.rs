@@ -189,6 +189,9 @@ impl Workloads {
         if setup.has_tenants() {
             return Workloads { has_tenants: true, ..Workloads::default() };
         }
+        if setup.is_about_value_files() {
+            return Workloads { checks: true, ..Workloads::default() };
+        }
         Workloads {
             changes: setup.changes_parameters.unwrap_or(self.changes),
             drains: setup.drains_nodes,

@@ -33,6 +33,7 @@ mod standby;
 mod start;
 mod testbed;
 mod trial;
+mod value_files;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
