@@ -86,13 +86,19 @@ impl Repairer {
         });
     }
 
-    /// Returns the newest version of the key's shard that is known to be committed.
-    fn admit(&self, shards: &Shards, request: &RepairRequest) -> Result<Version, Refusal> {
+    /// Returns the newest version of the key's shard that is known to be committed, or `None` if
+    /// the key has changed since the flush.
+    fn admit(&self, shards: &Shards, request: &RepairRequest) -> Result<Option<Version>, Refusal> {
         if request.store != self.env.id {
             return Err(Refusal::OtherStore { asked: request.store, here: self.env.id });
         }
         shards.orders().serves(request.epoch)?;
-        Ok(shards.serving(&request.key)?.committed())
+        let stream = shards.serving(&request.key)?;
+        let (durable, committed) = (stream.durable().version, stream.committed());
+
+        // A restore can write another value with the stored row's version, fields and length.
+        let unflushed = stream.window().changes(durable, committed, usize::MAX);
+        Ok((!unflushed.touches(&KeyRange::single(&request.key))).then_some(committed))
     }
 
     pub(crate) async fn finished(&mut self) -> Box<FinishedRepair> {
@@ -124,13 +130,17 @@ async fn repair(
     env: &Env,
     request: &RepairRequest,
     scrubbed: Option<Reference>,
-    committed: Version,
+    committed: Option<Version>,
 ) -> Result<Option<StoreError>, StoreError> {
     let key = request.key.clone();
     let damaged = env.read_archive(move |store| find_damage(store, key, scrubbed)).await?;
 
     for record in faults::on_damaged_records(env.runtime(), damaged) {
         let Some(row) = fetch(env, request, &record.reference, committed).await else { continue };
+        if !env.store.rows().data_files().contains_key(&record.place.file()) {
+            continue;
+        }
+
         let mut batch = Batch::new();
         record.place.rewrite(&mut batch, request.key.as_bytes(), &row);
         env.store.rows().write(batch, Durability::Synced).await?;
@@ -170,11 +180,11 @@ async fn fetch(
     env: &Env,
     request: &RepairRequest,
     reference: &Reference,
-    committed: Version,
+    committed: Option<Version>,
 ) -> Option<Row> {
     let read = RangeRowsRequest {
         epoch: request.epoch,
-        version: reference.past_version.unwrap_or(committed),
+        version: reference.past_version.or(committed)?,
         read: RangeRead { range: KeyRange::single(&reference.key), limit: 1, reverse: false },
         limit_bytes: u32::MAX,
         content: RangeContent::Rows { value_limit: u32::MAX },
