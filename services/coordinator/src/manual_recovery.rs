@@ -111,7 +111,7 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
     let now_ms = node.env.context.runtime().unix_ms();
 
     // The request is not passed on from here: the leader was asked first.
-    // A leader that restarts without a majority still considers itself the leader, so only a read proves that it is one.
+    // A leader that has lost its majority still considers itself the leader, so only a read proves that it is one.
     let leadership = match node.consensus.route(true) {
         Ok(Route::Local(group)) => Some(group.read().await.map(|state| (group, state))),
         Ok(Route::Remote(_)) | Err(_) => None,
