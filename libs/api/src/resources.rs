@@ -17,6 +17,9 @@ pub struct NodeResources {
     pub cpu_wait_percent: u32,
     /// The seconds for which `cpu_wait_percent` has been 50 or more; 0 if it is lower now.
     pub starved_seconds: u32,
+    /// How late at least two of five timers of the foreman were, in milliseconds. Shows pauses of the whole machine. Absent in older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause_ms: Option<u64>,
     /// The resident memory of the node's processes without mapped files, in bytes.
     pub memory_bytes: u64,
     /// The machine's memory, or the container's limit if that is lower, in bytes.

@@ -17,7 +17,7 @@ use plinth_os::CpuQuota;
 use plinth_service::Context;
 use plinth_types::ServiceKind;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use crate::handle::Snapshot;
 
@@ -51,6 +51,7 @@ async fn measure(
     let runtime = context.runtime();
     let mut previous: Option<(Instant, Counters)> = None;
     let mut starved = Duration::ZERO;
+    let mut pause = Duration::ZERO;
     loop {
         let snapshot = Arc::clone(&snapshot.borrow());
         let pids = processes(&snapshot.report);
@@ -68,6 +69,7 @@ async fn measure(
 
             let resources = NodeResources {
                 starved_seconds: starved.as_secs_f64().round() as u32,
+                pause_ms: Some(pause.as_millis() as u64),
                 disk: disk.map(|it| DiskSpace { free_bytes: it.free, total_bytes: it.total }),
                 sync_ms: sync_ms(&context, &snapshot.report).await,
                 ..usage
@@ -76,8 +78,23 @@ async fn measure(
         }
 
         previous = Some((now, counters));
-        sleep(runtime.until_tick(PERIOD)).await;
+        pause = sample_pauses(runtime.until_tick(PERIOD)).await;
     }
+}
+
+/// Sleeps for `time` in five steps, and returns the second longest lateness. A single late timer is only a hiccup.
+async fn sample_pauses(time: Duration) -> Duration {
+    // The steps are uneven, or a machine that pauses at regular intervals could always be found running.
+    let began = Instant::now();
+    let mut lateness = Vec::new();
+    for thousandths in [187, 391, 603, 809, 1_000] {
+        let due = began + time * thousandths / 1_000;
+        sleep_until(due).await;
+        lateness.push(due.elapsed());
+    }
+
+    lateness.sort_unstable();
+    lateness[lateness.len() - 2]
 }
 
 /// Returns the ids of the foreman and its children. The id of an announced worker may be from another container.

@@ -19,6 +19,8 @@ use crate::epoch::standby::{Contact, contact};
 
 /// How many times a node's processor time each of the others must offer, for a move to help.
 const ADVANTAGE: u32 = 8;
+/// The pause from which a node is not at ease. If a shared machine pauses, the director sees only its own node do so.
+const UNEASY_PAUSE_MS: u64 = 20;
 
 /// Times a request to each log, and to the foreman of each other node that is excluded or that commits depend on.
 pub(super) async fn measure(ctx: &EpochContext, plan: &Plan, lateness: Duration) -> Round {
@@ -76,6 +78,7 @@ pub(super) async fn measure(ctx: &EpochContext, plan: &Plan, lateness: Duration)
 pub(super) fn has_better_peers(nodes: &Registry, node: &NodeId, millicores: u32) -> bool {
     let is_better = |other: NodeResources| {
         other.cpu_wait_percent < NodeResources::STARVED_PERCENT
+            && other.pause_ms.is_none_or(|ms| ms < UNEASY_PAUSE_MS)
             && other.cpu_limit_millicores >= ADVANTAGE * millicores
     };
     let mut others = nodes.nodes().filter(|report| report.node != *node).peekable();
@@ -138,5 +141,17 @@ mod tests {
         assert!(!would_help(30, &[ample, Some((2_000, 60))]), "the whole machine is busy");
         assert!(!would_help(30, &[ample, None]), "one node's figures are unknown");
         assert!(!would_help(30, &[]), "there is no other node");
+    }
+
+    #[test]
+    fn a_node_is_not_left_for_nodes_that_pause_too() {
+        let would_help = |pause_ms| {
+            let figures =
+                NodeResources { cpu_limit_millicores: 2_000, pause_ms, ..NodeResources::default() };
+            let reports = ["node-1", "node-2", "node-3"]
+                .map(|name| NodeReport { resources: Some(figures), ..node(name, name, &[]) });
+            has_better_peers(&Registry::new(reports.into()), &"node-1".parse().unwrap(), 30)
+        };
+        assert_eq!([None, Some(2), Some(90)].map(would_help), [true, true, false]);
     }
 }
