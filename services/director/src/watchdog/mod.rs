@@ -23,28 +23,36 @@ use plinth_system_config::NodeState;
 use plinth_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use self::delays::{Delays, PAUSE_MS};
+use self::delays::Delays;
 use self::exchange::Proposal;
 use self::probation::{Exclusions, Outcome, PAUSE_HOLD};
 use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::{paused, running, slow_sync};
+use crate::epoch::health::{paused, running, slow_sync, starved};
 use crate::epoch::plan::Plan;
 
 pub(crate) use self::blame::blame;
 
 const PERIOD: Duration = Duration::from_secs(1);
 const PACKETS_PERIOD: Duration = Duration::from_millis(500);
+const QUOTA_PERIOD: Duration = Duration::from_millis(250);
 /// The quota at or below which a node cannot carry commits at all.
 const TINY_MILLICORES: u32 = 100;
+/// The share of the time for which such a quota must stop the node.
+const THROTTLED_PERCENT: u32 = 80;
 
 /// Starts the tasks that run until the epoch ends.
 pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
     let scope = ctx.service.scope();
     drop(scope.spawn("watchdog", patrol(ctx.clone(), current.clone())));
     drop(scope.spawn("testing packets", watch_packets(ctx.clone(), current.clone())));
+
+    // A simulated node has no quota.
+    if ctx.service.runtime().is_real() {
+        drop(scope.spawn("watching the quota", watch_quota(ctx.clone(), current.clone())));
+    }
 }
 
 /// Starts the tasks that a recovery needs. A leader that is elected during it must learn the nodes' faults too.
@@ -73,7 +81,7 @@ async fn patrol(ctx: EpochContext, current: CurrentPlan) {
         let plan = Arc::clone(&current.borrow());
         let round = rounds::measure(&ctx, &plan, lateness).await;
         delays.record(&ctx.service.service().node, round);
-        if let Some(end) = leave_pausing_node(&ctx, &plan, &delays, lateness) {
+        if let Some(end) = leave_pausing_node(&ctx, &plan, &delays) {
             return ctx.fail(end);
         }
         if let Some((log, ms)) = delays.slow_log().filter(|_| !plan.layout().majority)
@@ -122,13 +130,33 @@ pub(crate) async fn first_narrow_node(ctx: &EpochContext, plan: &Plan) -> Fatal 
     }
 }
 
+/// Leaves the director's node as soon as a tiny quota throttles it. Commits all but stop there, so this cannot wait for a round.
+async fn watch_quota(ctx: EpochContext, current: CurrentPlan) {
+    let own = &ctx.service.service().node;
+    let mut previous = None;
+    loop {
+        sleep(ctx.service.runtime().until_tick(QUOTA_PERIOD)).await;
+        let tiny = plinth_os::cpu_quota().filter(|quota| quota.millicores <= TINY_MILLICORES);
+        let reading = tiny.map(|quota| (Instant::now(), quota));
+        let earlier = std::mem::replace(&mut previous, reading);
+        let Some(((then, before), (now, quota))) = earlier.zip(reading) else { continue };
+
+        let share = quota.throttled.saturating_sub(before.throttled).div_duration_f64(now - then);
+        let percent = ((share * 1e2) as u32).min(100);
+        let plan = Arc::clone(&current.borrow());
+        if percent >= THROTTLED_PERCENT
+            && rounds::has_better_peers(&ctx.nodes(), own, quota.millicores)
+            && depends_on(&plan, own)
+            && should_leave(&ctx, &plan, own, starved(percent))
+        {
+            let reason = format!("{own} is short of processor time");
+            return ctx.fail(Fatal::new(reason).blaming([own]));
+        }
+    }
+}
+
 /// Excludes a node whose pauses delay commits, and returns the end of the epoch if the next one would be faster.
-fn leave_pausing_node(
-    ctx: &EpochContext,
-    plan: &Plan,
-    delays: &Delays,
-    lateness: Duration,
-) -> Option<Fatal> {
+fn leave_pausing_node(ctx: &EpochContext, plan: &Plan, delays: &Delays) -> Option<Fatal> {
     // The move must not bring back a node that is excluded already.
     let nodes = ctx.nodes();
     let running = running(&nodes);
@@ -137,19 +165,7 @@ fn leave_pausing_node(
         return None;
     }
 
-    // One pause is proof enough if the director's own quota is tiny. A simulated node has no quota.
-    let (own, lateness_ms) = (&ctx.service.service().node, lateness.as_millis() as u64);
-    let mut pausing = delays.pausing();
-    if lateness_ms >= PAUSE_MS
-        && ctx.service.runtime().is_real()
-        && let Some(quota) = plinth_os::cpu_quota()
-        && quota.millicores <= TINY_MILLICORES
-        && rounds::has_better_peers(&nodes, own, quota.millicores)
-    {
-        pausing.push((own, lateness_ms));
-    }
-
-    let (node, ms) = pausing.into_iter().find(|(node, _)| depends_on(plan, node))?;
+    let (node, ms) = delays.pausing().into_iter().find(|(node, _)| depends_on(plan, node))?;
     let reason = paused(&nodes, node, ms);
     let end = Fatal::new(format!("{node} delays commits, because {reason}")).blaming([node]);
     let is_left = should_leave(ctx, plan, node, reason);
