@@ -88,6 +88,18 @@ fn a_node_that_cannot_reach_the_slow_one_takes_its_place() {
     }
 }
 
+/// The director counts 320 MiB more than the logs hold, which is worth 40 s of slow commits.
+#[test]
+fn a_backlog_that_never_drains_only_postpones_the_exchange() {
+    let (mut trial, absent) = depend_on_slow_node(3, 1, Some("director.overrates_backlog"));
+    let victim = trial.victim.clone();
+    reconnect(&mut trial, &absent, &[(&absent[0], &victim)]);
+    assert!(count_exchanges(&trial) == 0 && !is_fast(&mut trial), "{}", trial.account());
+
+    trial.testbed.pass(3 * SETTLING);
+    assert!(count_exchanges(&trial) == 1 && is_fast(&mut trial), "{}", trial.account());
+}
+
 /// Returns true if commits are fast although two nodes cannot reach the healthy node with this index.
 fn is_fast_beside_far_end(index: usize, control: Option<&str>) -> bool {
     let (mut trial, absent) = depend_on_slow_node(5, 1, control);

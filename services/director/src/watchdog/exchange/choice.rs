@@ -1,4 +1,4 @@
-//! Chooses the nodes of an exchange from the tests of the excluded ones. Pure.
+//! Chooses the nodes of an exchange from the tests of the excluded ones, and its time. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,6 +7,11 @@ use plinth_types::NodeId;
 use tokio::time::Instant;
 
 use crate::watchdog::probation::Outcome;
+
+/// The backlog that postpones an exchange by a second. A log copies about ten times as much in that time.
+const BACKLOG_BYTES_PER_SECOND: u64 = 8 << 20;
+/// The longest wait for a backlog. One that keeps growing would otherwise postpone the exchange for good.
+const MAX_BACKLOG_WAIT: Duration = Duration::from_secs(60);
 
 /// A change of the excluded nodes after which all of them can be avoided.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +75,11 @@ impl Proposal {
     }
 }
 
+/// Returns how long slow commits are preferable to a pause in which a log copies this backlog. It may drain meanwhile.
+pub(super) fn backlog_wait(bytes: u64) -> Duration {
+    Duration::from_secs(bytes / BACKLOG_BYTES_PER_SECOND).min(MAX_BACKLOG_WAIT)
+}
+
 #[cfg(test)]
 mod tests {
     use plinth_api::node_faults::TestResult;
@@ -106,6 +116,12 @@ mod tests {
         let slow = || TestResult::Slow("its disk is slow".to_owned()).into();
         assert_eq!(find([slow(), cut_from(&[1])]), Some((nodes(&[]), nodes(&[3]))));
         assert_eq!(find([slow(), cut_from(&[4])]), None);
+    }
+
+    #[test]
+    fn a_backlog_postpones_an_exchange_by_at_most_a_minute() {
+        let waits = [1 << 20, 64 << 20, 320 << 20, u64::MAX].map(backlog_wait);
+        assert_eq!(waits.map(|wait| wait.as_secs()), [0, 8, 40, 60]);
     }
 
     #[test]

@@ -4,11 +4,13 @@
 //! other end would do as well. That other end may be the slow node itself, or one node that several excluded ones cannot reach.
 //! Excluding it instead reduces the number of excluded nodes.
 //!
-//! Commits are only slow meanwhile, so any doubt about the next recovery postpones the exchange.
+//! Commits are only slow meanwhile, so any doubt about the next recovery postpones the exchange. So does a backlog in the
+//! logs, but only for a while: under a sustained load it never drains.
 
 mod choice;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::future::join_all;
 use plinth_api::Nothing;
@@ -18,8 +20,8 @@ use plinth_api::resources::NodeResources;
 use plinth_types::NodeId;
 use tokio::time::Instant;
 
-use self::choice::Exchange;
 pub(super) use self::choice::Proposal;
+use self::choice::{Exchange, backlog_wait};
 use super::delays::Delays;
 use super::probation::{Outcome, REPORT_DELAY};
 use crate::config::{HEAVY_BACKLOG_BYTES, PROBE_LIMIT};
@@ -38,16 +40,18 @@ pub(super) async fn consider(
     proposal: &mut Proposal,
 ) -> Option<Fatal> {
     let slow = delays.slow_log();
-    let exchange = match slow.and_then(|(log, _)| find(ctx, &log.node, outcomes)) {
-        Some(exchange) if is_worthwhile(ctx, plan, &exchange).await => Some(exchange),
-        _ => None,
+    let exchange = slow.and_then(|(log, _)| find(ctx, &log.node, outcomes));
+    let wait = match &exchange {
+        Some(exchange) => assess(ctx, plan, exchange).await,
+        None => None,
     };
+    let exchange = exchange.filter(|_| wait.is_some());
     let age = proposal.update(exchange.as_ref(), Instant::now());
     let (Exchange { slow, far_ends, released }, (_, sync_ms)) = exchange.zip(slow)?;
 
     // The tests do not cover every link, so an exchange can fail and lead back here. Each one lengthens the slow node's
     // probation, and with it the wait for the next. Even the first waits until the foremen would have reported an overload.
-    if age < REPORT_DELAY.max(ctx.health.probation(&slow))
+    if age < REPORT_DELAY.max(ctx.health.probation(&slow)).max(wait?)
         || ctx.service.runtime().fault("director.keeps_avoided_nodes")
     {
         return None;
@@ -88,8 +92,9 @@ fn find(
     Exchange::find(slow, &excluded, max_avoided(running.len()), outcomes)
 }
 
-/// Returns true if commits wait for the slow node, and the released nodes could take over its logs quickly.
-async fn is_worthwhile(ctx: &EpochContext, plan: &Plan, exchange: &Exchange) -> bool {
+/// Returns how long commits must have been slow to justify the exchange's pause. Returns `None` unless they wait for the slow
+/// node, and the released nodes could take over its logs.
+async fn assess(ctx: &EpochContext, plan: &Plan, exchange: &Exchange) -> Option<Duration> {
     let Exchange { slow, far_ends, released } = exchange;
     let layout = plan.layout();
     let logs = &plan.recruits.logs;
@@ -109,12 +114,12 @@ async fn is_worthwhile(ctx: &EpochContext, plan: &Plan, exchange: &Exchange) -> 
 
     // An excluded node's log may still keep up, and spare the commits the slow one.
     let slow_logs = working.iter().filter(|(index, _)| node(**index) == slow);
-    let Some(slow_end) = slow_logs.map(|(_, status)| status.end).max() else { return false };
+    let slow_end = slow_logs.map(|(_, status)| status.end).max()?;
     let is_fast = |index: usize| {
         node(index) != slow && working.get(&index).is_some_and(|status| status.end >= slow_end)
     };
     if layout.log_quorums().cover_every_tag(is_fast) {
-        return false;
+        return None;
     }
 
     // The released nodes copy every tag during the pause, from logs that they can reach.
@@ -123,16 +128,19 @@ async fn is_worthwhile(ctx: &EpochContext, plan: &Plan, exchange: &Exchange) -> 
         node != slow && !far_ends.contains(node) && !released.contains(node)
     });
     let has_source = |tag| working.keys().any(|index| layout.logs[*index].tags.contains(tag));
-    let is_heavy = working.values().any(|status| bytes_of(&status.tags) >= HEAVY_BACKLOG_BYTES);
-    if is_heavy || !layout.logs.iter().flat_map(|log| &log.tags).all(has_source) {
-        return false;
+    if !layout.logs.iter().flat_map(|log| &log.tags).all(has_source) {
+        return None;
+    }
+    let mut backlog = working.values().map(|status| bytes_of(&status.tags)).max()?;
+    if ctx.service.runtime().fault("director.overrates_backlog") {
+        backlog += 5 * HEAVY_BACKLOG_BYTES;
     }
 
     // A node that nobody can call looks to the director like one that is cut off from it alone.
-    let Some(source) = working.keys().next() else { return false };
+    let source = working.keys().next()?;
     let nodes = ctx.nodes();
     let reports = released.iter().filter_map(|node| nodes.node(node));
     let foremen = reports.map(|report| report.foreman.clone()).collect();
     let response = probe_log(ctx, &logs[*source].peer, foremen).await;
-    response.is_ok_and(|response| response.unreachable.is_empty())
+    response.is_ok_and(|response| response.unreachable.is_empty()).then_some(backlog_wait(backlog))
 }
