@@ -12,7 +12,7 @@ mod packets;
 mod probation;
 mod rounds;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,8 +30,9 @@ use crate::config::PROBE_LIMIT;
 use crate::config_commit::CurrentPlan;
 use crate::epoch::context::EpochContext;
 use crate::epoch::fatal::Fatal;
-use crate::epoch::health::{paused, running, slow_sync, starved};
+use crate::epoch::health::{paused, running, slow_sync, starvation, starved};
 use crate::epoch::plan::Plan;
+use crate::epoch::registry::Registry;
 
 pub(crate) use self::blame::blame;
 
@@ -42,6 +43,8 @@ const QUOTA_PERIOD: Duration = Duration::from_millis(250);
 const TINY_MILLICORES: u32 = 100;
 /// The share of the time for which such a quota must stop the node.
 const THROTTLED_PERCENT: u32 = 80;
+/// The share of the time from which a node that waits for a processor is worse than an excluded one.
+const DISPLACING_PERCENT: u32 = 80;
 
 /// Starts the tasks that run until the epoch ends.
 pub(crate) fn start(ctx: &EpochContext, current: &CurrentPlan) {
@@ -157,20 +160,23 @@ async fn watch_quota(ctx: EpochContext, current: CurrentPlan) {
 
 /// Excludes a node whose pauses delay commits, and returns the end of the epoch if the next one would be faster.
 fn leave_pausing_node(ctx: &EpochContext, plan: &Plan, delays: &Delays) -> Option<Fatal> {
-    // The move must not bring back a node that is excluded already.
-    let nodes = ctx.nodes();
-    let running = running(&nodes);
-    let excluded = ctx.health.excluded().iter().filter(|node| running.contains(node)).count();
-    if excluded >= max_avoided(running.len()) {
-        return None;
-    }
-
-    let (node, ms) = delays.pausing().into_iter().find(|(node, _)| depends_on(plan, node))?;
+    let (nodes, excluded) = (ctx.nodes(), ctx.health.excluded());
+    let mut pausing = delays.pausing().into_iter();
+    let (node, ms) =
+        pausing.find(|(node, _)| depends_on(plan, node) && may_leave(&nodes, &excluded, node))?;
     let reason = paused(&nodes, node, ms);
     let end = Fatal::new(format!("{node} delays commits, because {reason}")).blaming([node]);
     let is_left = should_leave(ctx, plan, node, reason);
     ctx.health.hold(node, PAUSE_HOLD);
     is_left.then_some(end)
+}
+
+/// Returns true if a pausing node may be left. If no further node can be avoided, the move brings back an excluded one, which
+/// only a starved node is worth. The returning node stays excluded, so [`should_leave`] does not reverse the move.
+fn may_leave(nodes: &Registry, excluded: &BTreeSet<NodeId>, node: &NodeId) -> bool {
+    let running = running(nodes);
+    excluded.iter().filter(|other| running.contains(other)).count() < max_avoided(running.len())
+        || starvation(nodes, node).is_some_and(|percent| percent >= DISPLACING_PERCENT)
 }
 
 /// Returns true if the epoch's commits wait for a service on this node.
@@ -237,5 +243,30 @@ async fn report_faults(ctx: EpochContext) {
 
         was_empty = is_empty;
         sleep(ctx.service.runtime().until_tick(PERIOD)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_api::foreman::NodeReport;
+    use plinth_api::resources::NodeResources;
+    use plinth_types::ServiceKind;
+
+    use super::*;
+    use crate::samples::node;
+
+    #[test]
+    fn only_a_starved_node_takes_the_place_of_an_excluded_one() {
+        let is_left = |wait: u32, excluded: &[&str]| {
+            let reports = [("node-1", wait), ("node-2", 5), ("node-3", 5)].map(|(name, wait)| {
+                let figures = NodeResources { cpu_wait_percent: wait, ..NodeResources::default() };
+                let kinds = [ServiceKind::Log].into();
+                NodeReport { resources: Some(figures), kinds, ..node(name, name, &[]) }
+            });
+            let excluded = excluded.iter().map(|name| name.parse().unwrap()).collect();
+            may_leave(&Registry::new(reports.into()), &excluded, &"node-1".parse().unwrap())
+        };
+        assert!(is_left(5, &[]));
+        assert_eq!([5, 60, 95].map(|wait| is_left(wait, &["node-2"])), [false, false, true]);
     }
 }
