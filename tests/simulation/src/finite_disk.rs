@@ -103,7 +103,12 @@ impl Usage {
 impl Capacity {
     /// Returns an empty disk.
     pub(crate) fn new(file_weight: usize) -> Capacity {
-        let usage = Usage { stores: BTreeMap::new(), other_files: 0, file_weight };
+        let usage = Usage {
+            stores: BTreeMap::new(),
+            other_files: 0,
+            ballasts: BTreeMap::new(),
+            file_weight,
+        };
         Capacity(Arc::new(Mutex::new(usage)))
     }
 
