@@ -151,7 +151,7 @@ impl EngineMeters {
             )?,
             garbage: metrics.gauge(
                 "storage_garbage_bytes",
-                "Bytes of deleted large values that are still in their files",
+                "Bytes of deleted values that are still in the table of values of earlier releases",
             )?,
         })
     }

@@ -101,7 +101,7 @@ fn report(pass: &CheckPass) -> String {
         (true, true) => "all replicas agree",
         (true, false) => "no damage found, but the check is incomplete",
         (false, _) if !pass.lost_keys.is_empty() => {
-            "write or delete these keys, or restore them from a backup; then run `plinth check` again"
+            "delete these keys before you write them again, or restore them from a backup; then run `plinth check` again"
         }
         (false, _) => {
             "a damaged replica is rebuilt if its team has a verified copy; follow that with `plinth status`"

@@ -89,7 +89,7 @@ fn loss(tag: Tag, members: usize, errors: &[CallError]) -> Option<Problem> {
     let problem = match first {
         Some(key) => {
             let detail = format!(
-                "the key {key:?} is damaged on every replica; write or delete it, or restore it from a backup"
+                "the key {key:?} is damaged on every replica; delete it before you write it again, or restore it from a backup"
             );
             Problem::new(ErrorCode::Damaged, detail).with("key", key).with_corruption(Some(key))
         }
