@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::Nothing;
-use plinth_api::check::{ScrubProgress, ScrubRequest};
+use plinth_api::check::{RepairRequest, RepairResponse, ScrubProgress, ScrubRequest};
 use plinth_api::log::Generation;
 use plinth_api::storage::Assignment;
 use plinth_service::{Exit, Reply};
@@ -202,9 +202,7 @@ impl Driver {
                 respond(reply, Ok(statistics.exchange_checkpoint(*offered)));
             }
             Command::Scrub(request, reply) => self.scrub(request, reply),
-            Command::Repair(request, reply) => {
-                self.repairer.start(shards, self.scrubber.damaged_value(), request, reply);
-            }
+            Command::Repair(request, reply) => self.repair(request, reply),
             Command::Estimate(ranges, reply) => respond(reply, Ok(statistics.estimate(&ranges))),
             Command::EstimateFolders(request, reply) => {
                 respond(reply, statistics.estimate_folders(shards, &request));
@@ -253,6 +251,10 @@ impl Driver {
         let in_files = self.file_collector.damage();
         let unrepaired = in_files.filter(|error| !self.repairer.has_repaired(error));
         self.scrubber.start(&self.shards, self.ingest.damage().or(unrepaired), request, reply);
+    }
+
+    fn repair(&mut self, request: RepairRequest, reply: Reply<RepairResponse>) {
+        self.repairer.start(&self.shards, self.scrubber.damaged_value(), request, reply);
     }
 
     /// Takes an assignment at once, unless the epochs that this storage has missed must be checked first.

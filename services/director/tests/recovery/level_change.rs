@@ -95,7 +95,8 @@ async fn the_first_recovery_raises_an_old_level_once_no_node_reports_an_earlier_
     raised.validate_after(&before).unwrap();
     assert_eq!(stored_levels(&neighbours), (SERVED_LEVEL, SERVED_LEVEL));
     assert!(raised.config.versions.epoch_start.is_some());
-    let parameters = Parameters { forbid_standbys: 1, ..before.config.parameters };
+    let parameters =
+        Parameters { forbid_standbys: 1, legacy_versionstamps: 1, ..before.config.parameters };
     assert_eq!(raised.config.parameters, parameters);
 }
 
