@@ -128,14 +128,14 @@ def test_a_range_deletion_stays_within_the_watched_prefix(db: Any, database: pli
 
 def test_a_watch_reports_only_the_result_of_a_transaction(db: Any, database: plinth.Database) -> None:
     database.put("k/a", "old")
-    changes = db.watch_prefix("k/", timeout=PATIENCE)
     batch = plinth.Batch()
     batch.delete("k/a")
     batch.put("k/a", "draft")
     batch.put("k/a", "new")
     batch.put("k/b", "draft")
     batch.delete("k/b")
-    database.commit(batch)
-    database.put("k/end", "")
-    seen = takewhile(lambda change: change.key != b"k/end", changes)
-    assert [(change.key, change.value) for change in seen] == [(b"k/a", b"new")]
+    with db.watch_prefix("k/", timeout=PATIENCE) as changes:
+        database.commit(batch)
+        database.put("k/end", "")
+        seen = takewhile(lambda change: change.key != b"k/end", changes)
+        assert [(change.key, change.value) for change in seen] == [(b"k/a", b"new")]
