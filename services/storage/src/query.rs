@@ -66,6 +66,14 @@ impl Found {
 }
 
 impl Query {
+    /// Returns the length of the longest value that the response may contain.
+    pub(crate) const fn value_limit(&self) -> u32 {
+        match self.content {
+            RangeContent::Rows { value_limit } => value_limit,
+            RangeContent::Count => 0,
+        }
+    }
+
     /// Creates a query without keys or ranges, which returns whole values.
     pub(crate) fn new(epoch: Epoch, version: Version) -> Query {
         Query {
@@ -127,10 +135,7 @@ pub(crate) fn run<'a>(
         Version::ZERO
     });
     let wait = if query.is_patient { MEMORY_WAIT } else { Duration::ZERO };
-    let value_limit = match query.content {
-        RangeContent::Rows { value_limit } => value_limit,
-        RangeContent::Count => 0,
-    };
+    let value_limit = query.value_limit();
     let (mut found, mut examined) = (Found { version, ..Found::default() }, 0);
     found.rows.reserve_exact(query.keys.len());
     for key in &query.keys {
@@ -139,7 +144,11 @@ pub(crate) fn run<'a>(
         }
         let stream = serving(streams.clone(), key)?;
         stream.readable(version)?;
-        let row = stream.get(key, version, view)?.map(|row| row.limited(value_limit));
+        let row = match value_limit {
+            0 => stream.header(key, version, view)?,
+            _ => stream.get(key, version, view)?,
+        };
+        let row = row.map(|row| row.limited(value_limit));
         examined += row.as_ref().map_or(0, Row::value_bytes);
         found.bytes += row.as_ref().map_or(0, |row| row.value.0.len());
         found.rows.push(row);

@@ -620,7 +620,7 @@ impl Observation {
                 matches!(found, Shortcoming::Damaged { damage: DamageKind::NoMajority, .. })
             });
         let action = if may_be_all {
-            "every copy may be damaged: first take a backup, or stop the nodes and copy their data directories; then check the hardware and run `plinth check`; delete the keys that it names before you write them again; if no copy passes, restore from a backup"
+            "every copy may be damaged: first run `plinth export --skip-damaged`, or stop the nodes and copy their data directories; then check the hardware and run `plinth check`; delete the keys that it names before you write them again; if no copy passes, restore from a backup"
         } else {
             "check the node's hardware, then run `plinth check`; if no other copy is left, copy the data directories, and then restore from a backup"
         };

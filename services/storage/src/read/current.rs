@@ -114,7 +114,12 @@ impl Reader {
             let mut likely = Vec::with_capacity(query.keys.len());
             for key in &query.keys {
                 if let Ok(stream) = shards.serving(key) {
-                    stream.lookups_to_read(key, query.version, &mut likely);
+                    stream.lookups_to_read(
+                        key,
+                        query.version,
+                        query.value_limit() > 0,
+                        &mut likely,
+                    );
                 }
             }
             likely.extend(misses);

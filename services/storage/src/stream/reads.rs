@@ -14,6 +14,7 @@ use crate::page::RangePage;
 use crate::pins::{PinFence, WindowPin};
 use crate::refusal::Refusal;
 use crate::tables::{self, OnDisk};
+use crate::value_files::without_place;
 use crate::window::Lookup;
 
 impl Stream {
@@ -42,10 +43,16 @@ impl Stream {
         &self,
         key: &Key,
         version: Version,
+        wants_value: bool,
         lookups: &mut Vec<(Table, Lookup)>,
     ) {
-        self.window.lookups_to_read((tables::table(self.tag), key), version, lookups);
-        if let Some(owner) = owner_of_lease_row(key) {
+        let owner = owner_of_lease_row(key);
+        let mut table = tables::table(self.tag);
+        if !wants_value && owner.is_none() {
+            table = tables::headers_of(table);
+        }
+        self.window.lookups_to_read((table, key), version, lookups);
+        if let Some(owner) = owner {
             lookups.push((tables::HEADERS, Lookup::Row(owner)));
         }
     }
@@ -130,8 +137,25 @@ impl Stream {
             return Err(Refusal::RangeGone(version));
         }
         let headers = OnDisk { store, table: tables::HEADERS };
-        let lease = self.window.lease(&headers, &owner, version)?;
+        let lease = self.window.header(&headers, &owner, version)?.and_then(|row| row.lease);
         Ok(lease.map(|lease| Row::new(lease.to_value(), None)))
+    }
+
+    /// As [`Stream::get`], but leaves a large value in its file, where it may be damaged.
+    pub(crate) fn header(
+        &self,
+        key: &Key,
+        version: Version,
+        store: &dyn Reader,
+    ) -> Result<Option<Row>, Refusal> {
+        if owner_of_lease_row(key).is_some() {
+            return self.get(key, version, store);
+        }
+        if self.archive().refuses_key(key, version) {
+            return Err(Refusal::RangeGone(version));
+        }
+        let headers = OnDisk { store, table: tables::headers_of(tables::table(self.tag)) };
+        Ok(self.window.header(&headers, key, version)?.map(without_place))
     }
 
     /// Adds the first rows of a range at a readable version to a page.

@@ -9,7 +9,7 @@ use plinth_types::{Key, KeyRange, Mutation, Version};
 use super::Window;
 use super::chains::at;
 use crate::old_data::value_table;
-use crate::tables::{SCAN, VALUES};
+use crate::tables::{HEADERS, SCAN, VALUES};
 use crate::value_files::Place;
 
 /// The rows and bytes that the first fetch for a range clear reads.
@@ -64,7 +64,9 @@ impl Window {
         let Some(chain) = self.chains.get(key) else {
             return lookups.push((table, Lookup::Row(key.clone())));
         };
-        if let Some(stub) = at(chain, version).flatten().filter(|row| row.is_value_omitted()) {
+        if table != HEADERS
+            && let Some(stub) = at(chain, version).flatten().filter(|row| row.is_value_omitted())
+        {
             if let Some(place) = Place::of(stub) {
                 return lookups.push((FILES, Lookup::Row(Key(place.extent(stub).key()))));
             }

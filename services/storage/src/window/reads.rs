@@ -1,7 +1,7 @@
 //! Reads at a version of the window: the chains laid over the disk.
 
 use plinth_store::{Direction, StoreError};
-use plinth_types::{Key, KeyRange, LeaseId, Row, Version};
+use plinth_types::{Key, KeyRange, Row, Version};
 
 use super::Window;
 use super::chains::{at, merge};
@@ -29,17 +29,17 @@ impl Window {
         }
     }
 
-    /// Returns a key's lease at a version of the window. `headers` may lack the values.
-    pub(crate) fn lease(
+    /// Returns a key's row at a version of the window, possibly as a stub. `headers` may lack the values.
+    pub(crate) fn header(
         &self,
         headers: &dyn Base,
         key: &Key,
         version: Version,
-    ) -> Result<Option<LeaseId>, StoreError> {
-        if let Some(row) = self.chains.get(key).and_then(|chain| at(chain, version)) {
-            return Ok(row.and_then(|row| row.lease));
+    ) -> Result<Option<Row>, StoreError> {
+        match self.chains.get(key).and_then(|chain| at(chain, version)) {
+            Some(row) => Ok(row.cloned()),
+            None => self.cleared.over(headers, version).get(key.as_bytes()),
         }
-        Ok(self.cleared.over(headers, version).get(key.as_bytes())?.and_then(|row| row.lease))
     }
 
     /// Adds the rows of a range at a version of the window to a page, until that ends. `base` must have every change

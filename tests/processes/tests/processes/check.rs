@@ -10,7 +10,7 @@ use plinth_storage::records::{TABLES, USER};
 use plinth_storage::row;
 use plinth_store::{Batch, Disk as _, Durability};
 use plinth_store_rocksdb::RocksDisk;
-use plinth_test_processes::cluster::Cluster;
+use plinth_test_processes::cluster::{Cluster, coordinator_ports, up};
 use plinth_test_processes::{eventually, executable, stores};
 use plinth_types::{Epoch, KeyRange};
 use serde_json::json;
@@ -187,5 +187,47 @@ fn a_flipped_bit_that_only_the_history_uses_is_found_and_repaired() -> Outcome {
     })?;
     ensure!(stores::store(directory.path(), "storage-2", "node-2").is_dir());
     cluster.until_healthy()?;
+    cluster.stop()
+}
+
+#[test]
+fn a_key_whose_only_copy_is_damaged_can_be_deleted_through_both_apis() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let store = stores::store(directory.path(), "storage-1", "node-1");
+    let etcd_port = coordinator_ports(1)?[0];
+    let start = || {
+        let mut command = up(directory.path(), 1)?;
+        command.args(["--etcd-port", &etcd_port.to_string()]);
+        Cluster::run(command, directory.path())
+    };
+
+    let cluster = start()?;
+    let values = [("one", noise(2_000)), ("two", noise(2_000)), ("last", noise(2_000))];
+    for (key, value) in &values {
+        cluster.put(cluster.gateway()?, key, value)?;
+    }
+    // A storage writes its values before the rows that refer to them, so wait for a further flush.
+    eventually("a flush", || find(&store, "data", &values[2].1))?;
+    let later = noise(2_000);
+    cluster.put(cluster.gateway()?, "last", &later)?;
+    eventually("another flush", || find(&store, "data", &later))?;
+    cluster.stop()?;
+
+    for (_, value) in &values[..2] {
+        let (path, mut content, offset) = find(&store, "data", value)?;
+        content[offset] ^= 1;
+        std::fs::write(path, content)?;
+    }
+
+    let cluster = start()?;
+    let gateway = cluster.gateway()?;
+    ensure!(cluster.get(gateway, "one").is_err() && cluster.get(gateway, "two").is_err());
+
+    plinth(&cluster, &["delete", "one"])?;
+    let request = cluster.http().post(format!("http://127.0.0.1:{etcd_port}/v3/kv/deleterange"));
+    let response = request.body(json!({"key": "dHdv"}).to_string()).send()?.text()?;
+    ensure!(serde_json::from_str::<serde_json::Value>(&response)?["deleted"] == "1", "{response}");
+
+    ensure!(cluster.get(gateway, "one")?.is_none() && cluster.get(gateway, "two")?.is_none());
     cluster.stop()
 }

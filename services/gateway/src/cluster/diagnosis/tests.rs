@@ -324,7 +324,7 @@ const SITUATIONS: &[Situation] = &[
         },
         "degraded",
         &["critical replica_damaged node-1 node-2 node-3"],
-        "first take a backup, or stop the nodes and copy their data directories",
+        "first run `plinth export --skip-damaged`, or stop the nodes and copy their data directories",
     ),
     (
         "two storages late for the gateway",

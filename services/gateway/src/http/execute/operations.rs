@@ -134,7 +134,13 @@ pub(super) async fn check(
             || row.value_bytes() <= VALUE_LIMIT
             || row.changed.is_none()
     };
-    let rows = read_many(transaction, &keys, needs_value, (reservation, 0)).await?;
+
+    // A deletion checks only that its key exists, and must work although the value is damaged.
+    let rows = if checks.iter().all(|(_, expected)| *expected == Expected::Present) {
+        transaction.get_rows(&keys, Isolation::Serializable, 0).await?
+    } else {
+        read_many(transaction, &keys, needs_value, (reservation, 0)).await?
+    };
     for (index, ((key, expected), row)) in checks.iter().zip(&rows).enumerate() {
         let row = row.as_ref();
         if !expected.holds(row.map(|row| &row.value), row.and_then(|row| row.changed)) {
