@@ -85,6 +85,9 @@ pub(crate) async fn transfer_leadership(node: &Node, group: &Group) {
         sleep(LEADER_POLL).await;
         let vacated = vacated(node, group).unwrap_or_default();
         if vacated.contains(own) && group.state().ready_director().is_some() {
+            // Among five voters the successor's first election fails, because the followers' leases
+            // last. This member must not win the next one.
+            group.contact.abstain();
             if group.ask_successor(&vacated, attempts).await {
                 node.env.context.runtime().mark("coordinator.transferred_leadership");
                 sleep(TRANSFER_TIMEOUT).await;

@@ -49,7 +49,7 @@ struct Contact {
     last: Instant,
     /// The number of a leader's messages that Raft is working on.
     in_progress: usize,
-    /// True if the member has given up the leadership because the others could not call it.
+    /// True if the member has given up the leadership, because it stops or the others could not call it.
     abstains: bool,
 }
 
