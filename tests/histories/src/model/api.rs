@@ -511,8 +511,9 @@ fn transaction(write: &Write) -> (Builder, Bytes) {
     let mut body = json!({"checks": checks, "reads": write.read.as_slice()});
     if write.route == Route::Receipted {
         let key = format!("{RECEIPTS}{}", write.number);
-        // The versionstamp follows these ten bytes.
-        mutations.push(json!({"set_versionstamped_value": {"key": key, "value": "0123456789"}}));
+        // A cluster with data of format level 4 needs the offset.
+        let receipt = json!({"key": key, "value": "0123456789", "offset": 0});
+        mutations.push(json!({"set_versionstamped_value": receipt}));
     } else {
         body["idempotency_id"] = idempotency_key(write).into();
     }
