@@ -127,7 +127,7 @@ impl Job for Backup {
         }
     }
 
-    /// A one-off backup gives up on lost data. The continuous one waits until the keys are mended.
+    /// A one-off backup fails on lost data. The continuous one waits until those keys are deleted or restored.
     fn end_if_hopeless(&mut self, error: &Error) {
         if error.is_lost_data() {
             self.cancel();

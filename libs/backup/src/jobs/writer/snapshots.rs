@@ -174,7 +174,7 @@ impl Writer<'_> {
         Ok(page)
     }
 
-    /// Adds the next lost keys to the refusal of the first, so that all can be mended at once.
+    /// Adds further lost keys to the error for the first, so that an operator learns of them in one attempt.
     async fn name_lost_keys(&self, mut problem: Box<Problem>) -> Error {
         let mut others = Vec::new();
         let mut is_complete = false;
