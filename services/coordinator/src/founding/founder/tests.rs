@@ -124,6 +124,10 @@ async fn a_task_woken_by_a_membership_change_sees_the_new_members() {
     let group = lead_alone(&node).await;
     let me = node.env.as_member(group.raft_id);
     drop(group.metrics().wait_for(|it| it.vote.committed && it.state == ServerState::Leader).await);
+    // Raft refuses a change of members until the leader's first entry is committed. A read waits
+    // for that entry.
+    group.read().await.expect("a leader");
+
     for number in 1..=1_000 {
         let mut metrics = group.metrics();
         metrics.mark_unchanged();
@@ -136,10 +140,14 @@ async fn a_task_woken_by_a_membership_change_sees_the_new_members() {
         let changing = node.env.context.scope().spawn("change", change);
         // A task would be woken too late to see what there is to see.
         let deadline = Instant::now() + Duration::from_secs(10);
-        while !metrics.has_changed().expect("Raft runs") {
-            assert!(Instant::now() < deadline, "no change is told");
+        let mut is_told = false;
+        while !is_told && Instant::now() < deadline {
+            is_told = metrics.has_changed().expect("Raft runs");
         }
-        assert_eq!(group.members()[0].address, elsewhere.address);
+        let members = group.members();
+
         changing.await.expect("a task").expect("its end").expect("a change");
+        assert!(is_told, "no change is told");
+        assert_eq!(members[0].address, elsewhere.address);
     }
 }
