@@ -1,5 +1,6 @@
 //! The messages that routes and background tasks send to the driver, and its responses to the tasks.
 
+use futures::future::BoxFuture;
 use plinth_api::Nothing;
 use plinth_api::check::{
     Checkpoint, DataSize, RepairRequest, RepairResponse, ScrubProgress, ScrubRequest,
@@ -14,14 +15,16 @@ use plinth_api::storage::{
     ShardConfig, ShardConfigQuery, Status, SummaryRequest, SummaryResponse,
 };
 use plinth_service::{Mailbox, Reply};
+use plinth_store::{Batch, StoreError};
 use plinth_types::{Epoch, Key, KeyRange, Tag, Version};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::copy::{StoredPage, Want};
 use crate::delivery::Delivery;
+use crate::history::archive::Retention;
+use crate::history::archive::backfill::CopiedPeriod;
 use crate::history::summary::Summary;
-use crate::movement::BackfillStep;
 use crate::query::Query;
 use crate::refusal::Refusal;
 
@@ -170,4 +173,39 @@ pub(crate) enum NextPage {
     Retry(Want),
     /// The page was invalid.
     SwitchSource(Want),
+}
+
+/// A step that the driver takes for the task that fetches earlier history, so that it is ordered
+/// with flushes and with the deletion of the tag.
+pub(crate) struct BackfillStep {
+    pub(crate) tag: Tag,
+    pub(crate) task: u64,
+    pub(crate) action: BackfillAction,
+    /// `None` tells the task to wait. It exits if this is dropped.
+    pub(crate) reply: oneshot::Sender<Option<(BackfillTerms, BackfillWrite)>>,
+}
+
+/// The write of a [`BackfillStep`], which its task awaits.
+pub(crate) type BackfillWrite = BoxFuture<'static, Result<(), StoreError>>;
+
+/// The work of a [`BackfillStep`].
+pub(crate) enum BackfillAction {
+    /// Deletes the rows of an unfinished period.
+    Discard,
+    Write(Batch),
+    Add(Box<CopiedPeriod>),
+    Stop,
+    /// Stops for good, because the history is full or the disk fails.
+    End,
+}
+
+/// The terms for the next request of the task that fetches earlier history.
+#[derive(Clone, Copy)]
+pub(crate) struct BackfillTerms {
+    pub(crate) epoch: Epoch,
+    /// The end of the next period.
+    pub(crate) through: Version,
+    pub(crate) retention: Retention,
+    /// The size up to which that period fits into the history.
+    pub(crate) free_bytes: u64,
 }

@@ -24,7 +24,9 @@ use crate::flush::Flusher;
 use crate::ingest::{Advance, Demand, Ingest};
 use crate::kept_config::KeptConfig;
 use crate::missed_epochs;
-use crate::movement::{CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history};
+use crate::movement::{
+    CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history, take_backfill_step,
+};
 use crate::read::{PastReader, Reader, ShardConfigReader};
 use crate::records::Found;
 use crate::repair::Repairer;
@@ -218,7 +220,7 @@ impl Driver {
             Command::Page(request, reply) => self.copy_source.serve(shards, request, reply),
             Command::History(request, reply) => serve_history(&self.env, shards, &request, reply),
             Command::Backfill(step) => {
-                step.run(&self.env, shards);
+                take_backfill_step(&self.env, shards, step);
                 self.start_writes()?;
             }
             Command::Hold(request, reply) => {

@@ -213,7 +213,7 @@ impl ValueStore {
             let whole = row::decode(stored.clone())?;
             if writer.separates(&key, &whole) {
                 let place = writer.put(&mut values, &key, &whole);
-                *stored = row::stub(whole, Some(place));
+                *stored = row::encode_stub(&place.stub(&whole));
             }
         }
         batch.0.extend(values.0);
@@ -347,7 +347,7 @@ mod tests {
         match row.clone() {
             Some(row) if row.value_bytes() > 3 => batch
                 .put(VALUES, value_key, row::encode(&row))
-                .put(USER, key.0, row::stub(row, None)),
+                .put(USER, key.0, row::encode_stub(&row.limited(0))),
             Some(row) => batch.delete(VALUES, value_key).put(USER, key.0, row::encode(&row)),
             None => batch.delete(VALUES, value_key).delete(USER, key.0),
         };

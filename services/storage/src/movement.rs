@@ -16,7 +16,7 @@ mod reshape;
 mod source;
 mod summary_source;
 
-pub(crate) use history_client::BackfillStep;
+pub(crate) use history_client::take_backfill_step;
 pub(crate) use history_source::serve_history;
 pub(crate) use receiver::CopyReceiver;
 pub(crate) use reshape::{Reshaped, Reshaper};

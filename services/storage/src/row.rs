@@ -15,7 +15,8 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use plinth_store::StoreError;
 use plinth_types::{LeaseId, Row, Value, Version};
 
-use crate::value_files::{PLACE_BYTES, Place};
+/// The length of an encoded place. Only longer values can be in a file.
+pub const PLACE_BYTES: usize = 8;
 
 const CHANGED: u8 = 1;
 const CREATED: u8 = 2;
@@ -106,14 +107,10 @@ pub(crate) fn truncate(stored: Bytes, bytes: usize) -> Result<Bytes, StoreError>
     Ok(encode(&row))
 }
 
-/// Returns the stored stub of a row, which has the length of the value and its place, if any, instead of the value.
+/// Returns the stored form of a stub, which has the length of the value and its place, if any, instead of the value.
 #[must_use]
-pub fn stub(row: Row, place: Option<Place>) -> Bytes {
-    let stub = match place {
-        Some(place) => place.stub(&row),
-        None => row.limited(0),
-    };
-    let mut stub = encode_with_room(&stub, 0);
+pub fn encode_stub(stub: &Row) -> Bytes {
+    let mut stub = encode_with_room(stub, 0);
     assert!(stub[0] & OMITTED != 0, "an empty value would be separated");
     stub[0] ^= OMITTED | SEPARATE;
     stub.into()
@@ -152,7 +149,7 @@ mod tests {
             assert_eq!(encode(&row), [header.concat(), b"v".to_vec()].concat());
             assert_eq!(value_bytes(&encode(&row)), 1);
             assert_eq!(decode(encode(&row.clone().limited(0))), Ok(row.clone().limited(0)));
-            let stub = stub(row.clone(), None);
+            let stub = encode_stub(&row.clone().limited(0));
             assert_eq!(stub[0], header[0][0] | 32);
             assert_eq!(stub[1..], [&header.concat()[1..], &[0, 0, 0, 1]].concat());
             assert_eq!((value_bytes(&stub), decode(stub)), (1, Ok(row.clone().limited(0))));

@@ -5,7 +5,6 @@ use plinth_store::record::RecordError;
 use plinth_store::{Batch, Direction, Reader, Rows, ScanLimit, Scanned, StoreError, Table};
 use plinth_types::{KEY_LIMIT, Key, KeyRange, Row, Tag, Value, Version};
 
-pub(crate) use crate::old_data::value_table::read as value_in_table;
 use crate::value_files::Place;
 use crate::{row, value_keys};
 
@@ -103,6 +102,19 @@ pub(crate) fn stored_values(
         values.push(if_same_row(whole, stub)?);
     }
     Ok(values)
+}
+
+/// Returns the row of [`VALUES`] for a stub. It may be that of another value of the key.
+pub(crate) fn value_in_table(
+    store: &dyn Reader,
+    key: &[u8],
+    stub: &Row,
+) -> Result<Option<Bytes>, StoreError> {
+    let [versioned, unversioned] = value_keys::names(key, stub);
+    match store.get(VALUES, &versioned)? {
+        None => store.get(VALUES, &unversioned),
+        found => Ok(found),
+    }
 }
 
 /// Returns a stored row only if it is the one that a stub stands for.

@@ -16,10 +16,8 @@ use plinth_store::data_files::{Extent, FILES};
 use plinth_store::{Batch, Reader, StoreError};
 use plinth_types::{Key, Row, Value, Version};
 
-use crate::row;
+use crate::row::{self, PLACE_BYTES};
 
-/// The length of an encoded place. Only longer values can be in a file.
-pub const PLACE_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 4;
 
 /// The file and offset of a record. Files are numbered from 1. Places differ between replicas, and never leave the storage.

@@ -30,6 +30,11 @@ pub(crate) fn is_stub(row: &Row) -> bool {
     (row.is_value_omitted() && row.value.0.is_empty()) || Place::of(row).is_some()
 }
 
+/// Returns the names under which a stub's value may be. A stub does not show its format level.
+pub(crate) fn names(key: &[u8], stub: &Row) -> [Bytes; 2] {
+    [versioned(key, version_of(key, stub)), unversioned(key)]
+}
+
 pub(crate) fn unversioned(key: &[u8]) -> Bytes {
     [UNVERSIONED, key].concat().into()
 }

@@ -7,19 +7,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use plinth_api::storage::{CopySource, HISTORY_PAGE, HistoryRequest, Joining};
 use plinth_api::{ErrorCode, Target};
-use plinth_store::{Batch, Durability, Store as _, StoreError};
-use plinth_types::{Epoch, Tag, Value, Version};
+use plinth_store::{Batch, Durability, Store as _};
+use plinth_types::{Tag, Value, Version};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::page_client::{SMALL_PAGE, move_pause, page_bytes};
 use crate::background::backoff;
-use crate::command::Command;
+use crate::command::{BackfillAction, BackfillStep, BackfillTerms, Command};
 use crate::env::Env;
-use crate::history::archive::backfill::{CopiedPeriod, PeriodWriter};
+use crate::history::archive::backfill::PeriodWriter;
 use crate::history::archive::{Archive, Retention};
 use crate::retention;
 use crate::shards::Shards;
@@ -28,78 +27,44 @@ use crate::transfer::TransferLimit;
 /// The failures in a row after which a member is not asked again. They take longer than a recovery usually does.
 const ATTEMPTS: usize = 8;
 
-/// A step that the driver takes for the task, so that it is ordered with flushes and with the deletion of the tag.
-pub(crate) struct BackfillStep {
-    tag: Tag,
-    task: u64,
-    action: Action,
-    /// `None` tells the task to wait. It exits if this is dropped.
-    reply: oneshot::Sender<Option<(Progress, Write)>>,
-}
+/// Takes a step on the driver's task. A flush may be due afterwards.
+pub(crate) fn take_backfill_step(env: &Env, shards: &mut Shards, step: BackfillStep) {
+    let BackfillStep { tag, task, action, reply } = step;
+    let mut retention = retention::limits(env, shards, tag, retention::spare_bytes(env));
+    let epoch = shards.orders().epoch();
 
-type Write = BoxFuture<'static, Result<(), StoreError>>;
-
-enum Action {
-    /// Deletes the rows of an unfinished period.
-    Discard,
-    Write(Batch),
-    Add(Box<CopiedPeriod>),
-    Stop,
-    /// Stops for good, because the history is full or the disk fails.
-    End,
-}
-
-/// The terms for the task's next request.
-#[derive(Clone, Copy)]
-struct Progress {
-    epoch: Epoch,
-    /// The end of the next period.
-    through: Version,
-    retention: Retention,
-    /// The size up to which that period fits into the history.
-    free_bytes: u64,
-}
-
-impl BackfillStep {
-    /// Takes the step. A flush may be due afterwards.
-    pub(crate) fn run(self, env: &Env, shards: &mut Shards) {
-        let BackfillStep { tag, task, action, reply } = self;
-        let mut retention = retention::limits(env, shards, tag, retention::spare_bytes(env));
-        let epoch = shards.orders().epoch();
-
-        let Some(stream) = shards.get_mut(tag).map(|shard| &mut shard.stream) else { return };
-        let Some(through) = stream.archive().backfill_through(task) else { return };
-        if stream.generation().is_none() || stream.is_retired() {
-            return stream.history_mut().stop_backfill();
-        }
-        if !stream.prepare_backfill() {
-            let _ = reply.send(None);
-            return;
-        }
-
-        let batch = match action {
-            Action::Discard => Archive::discard_period(tag, through),
-            Action::Write(batch) => batch,
-            Action::Add(period) => {
-                stream.history_mut().add_period(task, *period);
-                Batch::new()
-            }
-            Action::Stop => return stream.history_mut().stop_backfill(),
-            Action::End => return stream.history_mut().end_backfill(),
-        };
-        let write = env.store.write(batch, Durability::Buffered);
-
-        retention.index_interval = env.limits.index_interval;
-        let through = stream.archive().backfill_through(task).unwrap_or(through);
-        let limit = retention.hold_on(through).map_or(retention.limits.bytes, |hold| hold.bytes);
-        let progress = Progress {
-            epoch,
-            through,
-            retention: stream.history().adapted(&retention),
-            free_bytes: limit.saturating_sub(stream.archive().bytes_with_periods()),
-        };
-        let _ = reply.send(Some((progress, write)));
+    let Some(stream) = shards.get_mut(tag).map(|shard| &mut shard.stream) else { return };
+    let Some(through) = stream.archive().backfill_through(task) else { return };
+    if stream.generation().is_none() || stream.is_retired() {
+        return stream.history_mut().stop_backfill();
     }
+    if !stream.prepare_backfill() {
+        let _ = reply.send(None);
+        return;
+    }
+
+    let batch = match action {
+        BackfillAction::Discard => Archive::discard_period(tag, through),
+        BackfillAction::Write(batch) => batch,
+        BackfillAction::Add(period) => {
+            stream.history_mut().add_period(task, *period);
+            Batch::new()
+        }
+        BackfillAction::Stop => return stream.history_mut().stop_backfill(),
+        BackfillAction::End => return stream.history_mut().end_backfill(),
+    };
+    let write = env.store.write(batch, Durability::Buffered);
+
+    retention.index_interval = env.limits.index_interval;
+    let through = stream.archive().backfill_through(task).unwrap_or(through);
+    let limit = retention.hold_on(through).map_or(retention.limits.bytes, |hold| hold.bytes);
+    let progress = BackfillTerms {
+        epoch,
+        through,
+        retention: stream.history().adapted(&retention),
+        free_bytes: limit.saturating_sub(stream.archive().bytes_with_periods()),
+    };
+    let _ = reply.send(Some((progress, write)));
 }
 
 /// The reason why a period was not copied.
@@ -125,17 +90,17 @@ impl HistoryClient {
         let result = self.copy_all().await;
         if result.is_err() {
             // The history may be full, with a part of a period written.
-            let _ = self.step(Action::Discard).await;
+            let _ = self.step(BackfillAction::Discard).await;
         }
         // Otherwise each new assignment would fetch the period that does not fit again.
         let is_over = matches!(result, Err(Failure::Ended));
-        let _ = self.step(if is_over { Action::End } else { Action::Stop }).await;
+        let _ = self.step(if is_over { BackfillAction::End } else { BackfillAction::Stop }).await;
     }
 
     async fn copy_all(&self) -> Result<(), Failure> {
         let (env, tag) = (&self.env, self.tag);
         let mut progress = loop {
-            match self.step(Action::Discard).await {
+            match self.step(BackfillAction::Discard).await {
                 Err(Failure::Transient(_)) => sleep(env.limits.retry_delay).await,
                 result => break result?,
             }
@@ -163,7 +128,7 @@ impl HistoryClient {
                     tracing::info!(%tag, source = %source.store, detail, "a member does not give its history");
                 }
             }
-            progress = self.step(Action::Discard).await?;
+            progress = self.step(BackfillAction::Discard).await?;
         }
         Ok(())
     }
@@ -173,8 +138,8 @@ impl HistoryClient {
         &self,
         source: &CopySource,
         time_limit: &mut TransferLimit,
-        mut progress: Progress,
-    ) -> Result<Option<Progress>, Failure> {
+        mut progress: BackfillTerms,
+    ) -> Result<Option<BackfillTerms>, Failure> {
         let (env, tag, rate) = (&self.env, self.tag, self.joining.bytes_per_second);
         let (peers, runtime) = (env.context.peers(), env.context.runtime());
         let target = &Target::from(&source.peer.pid);
@@ -186,7 +151,7 @@ impl HistoryClient {
             PeriodWriter::new(tag, Retention { now_ms: runtime.unix_ms(), ..progress.retention });
         let mut cursor = None;
         loop {
-            let (started, Progress { epoch, through, .. }) = (Instant::now(), progress);
+            let (started, BackfillTerms { epoch, through, .. }) = (Instant::now(), progress);
             let request = HistoryRequest { epoch, tag, through, cursor, limit_bytes };
             let (endpoint, request) = (&HISTORY_PAGE, &request);
             let call = |limit| peers.call(target, endpoint, request, Some(epoch), limit);
@@ -204,7 +169,7 @@ impl HistoryClient {
             if writer.bytes() > progress.free_bytes {
                 return Err(Failure::Ended);
             }
-            progress = self.step(Action::Write(batch)).await?;
+            progress = self.step(BackfillAction::Write(batch)).await?;
 
             if let Some(rate) = rate {
                 sleep(move_pause(bytes, rate, started.elapsed())).await;
@@ -220,11 +185,11 @@ impl HistoryClient {
             period.choose_summary(store, tag);
             Box::new(period)
         });
-        self.step(Action::Add(period.await)).await.map(Some)
+        self.step(BackfillAction::Add(period.await)).await.map(Some)
     }
 
     /// Has the driver take a step, and waits for its write. After a failed write, the next flush reports the disk.
-    async fn step(&self, action: Action) -> Result<Progress, Failure> {
+    async fn step(&self, action: BackfillAction) -> Result<BackfillTerms, Failure> {
         let (reply, response) = oneshot::channel();
         let step = BackfillStep { tag: self.tag, task: self.task, action, reply };
         self.env.commands.send(Command::Backfill(step)).await.map_err(|_| Failure::Ended)?;

@@ -16,7 +16,7 @@ use plinth_types::{Key, KeyRange, Row};
 
 use crate::tables::{self, META, VALUES};
 use crate::value_files::Place;
-use crate::value_keys::{self, STAMPS, UNVERSIONED, VERSIONED};
+use crate::value_keys::{STAMPS, UNVERSIONED, VERSIONED};
 use crate::versioned_key;
 
 /// The row with the last sequence number of a stamp. Releases below format level 17 refuse a store
@@ -39,29 +39,11 @@ pub(crate) fn is_in_table(row: &Row) -> bool {
     row.is_value_omitted() && Place::of(row).is_none()
 }
 
-/// Returns the names under which a stub's value may be. A stub does not show its format level.
-pub(crate) fn names(key: &[u8], stub: &Row) -> [Bytes; 2] {
-    [value_keys::versioned(key, value_keys::version_of(key, stub)), value_keys::unversioned(key)]
-}
-
 /// Returns the key whose value has this name.
 pub(crate) fn key_of(name: &[u8]) -> Option<Key> {
     match name.strip_prefix(VERSIONED) {
         Some(rest) => versioned_key::decode(rest).map(|(key, _)| key),
         None => name.strip_prefix(UNVERSIONED).map(Key::from),
-    }
-}
-
-/// Returns the table's row for a stub. It may be that of another value of the key.
-pub(crate) fn read(
-    store: &dyn Reader,
-    key: &[u8],
-    stub: &Row,
-) -> Result<Option<Bytes>, StoreError> {
-    let [versioned, unversioned] = names(key, stub);
-    match store.get(VALUES, &versioned)? {
-        None => store.get(VALUES, &unversioned),
-        found => Ok(found),
     }
 }
 

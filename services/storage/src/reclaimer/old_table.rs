@@ -26,6 +26,7 @@ use crate::pins::PinFence;
 use crate::row;
 use crate::stream::Stream;
 use crate::tables::{self, HEADERS, USER, VALUES};
+use crate::value_keys;
 
 /// The bytes that one step reads from the table, about. No file is removed meanwhile.
 const STEP_BYTES: u64 = 128 << 20;
@@ -149,7 +150,7 @@ impl OldTable {
                 // The changes that await a flush are in no chunk yet.
                 for (key, row) in stream.window().replaced_rows(durable) {
                     if value_table::is_in_table(row) {
-                        keep(&mut self.unused, &value_table::names(key.as_bytes(), row));
+                        keep(&mut self.unused, &value_keys::names(key.as_bytes(), row));
                     }
                 }
             }
@@ -271,7 +272,7 @@ impl OldTable {
         let search = self.read_disk(move |store| {
             visit_references(store, &mut |key, stub| {
                 if value_table::is_in_table(stub) {
-                    keep(&mut unused, &value_table::names(key.as_bytes(), stub));
+                    keep(&mut unused, &value_keys::names(key.as_bytes(), stub));
                 }
             })?;
             Ok(unused)
@@ -348,8 +349,7 @@ fn current_values(store: &ValueStore, names: Vec<Bytes>) -> Result<Vec<(Bytes, K
         let Some(key) = value_table::key_of(&name) else { continue };
         let Some(stored) = store.get(HEADERS, key.as_bytes())? else { continue };
         let row = row::decode(stored)?;
-        if value_table::is_in_table(&row)
-            && value_table::names(key.as_bytes(), &row).contains(&name)
+        if value_table::is_in_table(&row) && value_keys::names(key.as_bytes(), &row).contains(&name)
         {
             current.push((name, key));
         }

@@ -199,8 +199,8 @@ fn put_rows(
         match row {
             Some(row) if table == USER && writer.separates(&key, &row) => {
                 let place = window.item_at(&key, changes.version).and_then(Item::place);
-                assert!(place.is_some(), "a value was not stored");
-                batch.put(USER, key.0, row::stub(row, place));
+                let Some(place) = place else { unreachable!("a value was not stored") };
+                batch.put(USER, key.0, row::encode_stub(&place.stub(&row)));
             }
             Some(row) => tables::put_row(batch, tag, key, row),
             None => drop(batch.delete(table, key.0)),

@@ -8,9 +8,9 @@ use plinth_types::{Key, KeyRange, Mutation, Version};
 
 use super::Window;
 use super::chains::at;
-use crate::old_data::value_table;
 use crate::tables::{HEADERS, SCAN, VALUES};
 use crate::value_files::Place;
+use crate::value_keys;
 
 /// The rows and bytes that the first fetch for a range clear reads.
 const CLEARED_ROWS: usize = 2 << 10;
@@ -70,7 +70,7 @@ impl Window {
             if let Some(place) = Place::of(stub) {
                 return lookups.push((FILES, Lookup::Row(Key(place.extent(stub).key()))));
             }
-            let places = value_table::names(key.as_bytes(), stub);
+            let places = value_keys::names(key.as_bytes(), stub);
             lookups.extend(places.map(|place| (VALUES, Lookup::Row(Key(place)))));
         }
     }

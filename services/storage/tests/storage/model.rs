@@ -19,10 +19,10 @@ use plinth_storage::large_values::ValueStore;
 use plinth_storage::page::RangePage;
 use plinth_storage::reclaimer::{Reclaimer, Round, Space};
 use plinth_storage::records::{self, Position, TABLES};
-use plinth_storage::row;
+use plinth_storage::row::{self, PLACE_BYTES};
 use plinth_storage::stream::{Stream, Unusable, Urgency};
 use plinth_storage::tables::{HEADERS, VALUES};
-use plinth_storage::value_files::{FileLimits, PLACE_BYTES, Place};
+use plinth_storage::value_files::{FileLimits, Place};
 use plinth_storage::value_keys;
 use plinth_storage::window::{RowBudget, Slices};
 use plinth_store::{
@@ -201,7 +201,11 @@ pub(crate) async fn move_into_table(store: &ValueStore, inline_bytes: usize) {
         let row = row::decode(whole.clone()).unwrap();
         if row.value_bytes() > inline_bytes {
             let name = value_keys::versioned(&key, row.changed.unwrap_or_default());
-            batch.put(VALUES, name, whole).put(records::USER, key, row::stub(row, None));
+            batch.put(VALUES, name, whole).put(
+                records::USER,
+                key,
+                row::encode_stub(&row.limited(0)),
+            );
         }
     }
     store.write(batch, Durability::Synced).await.unwrap();
