@@ -10,6 +10,7 @@
 //! | [`summary`], [`summarizer`] | which ranges the expired changes have touched |
 //! | [`resumption`] | lets a watch of other ranges resume below the floor |
 //! | `scrub` | verifies those rows for the replica check |
+//! | `kept_garbage` | the garbage in value files that segments keep on disk |
 //! | `writer_ranges` | the keys for which inherited segments count |
 //!
 //! Invariants:
@@ -24,7 +25,8 @@
 pub mod archive;
 mod chunk;
 mod chunk_cache;
-mod feed_page;
+pub(crate) mod feed_page;
+mod kept_garbage;
 pub mod reader;
 mod recent;
 mod replaced_rows;
@@ -35,5 +37,6 @@ pub mod summarizer;
 pub mod summary;
 mod writer_ranges;
 
+pub use kept_garbage::KeptGarbage;
 pub(crate) use recent::Recent;
 pub(crate) use segment::{ReferredFiles, SegmentPart, referred_files, visit_references};

@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::storage::HoldUsage;
 use plinth_runtime::Runtime;
 use plinth_store::{Batch, Durability, StoreError};
 use plinth_types::{Tag, Version};
@@ -27,7 +26,7 @@ use self::census::{Census, Moves};
 use self::old_table::OldTable;
 use crate::faults;
 use crate::history::archive::EarlyExpiry;
-use crate::history::{ReferredFiles, referred_files};
+use crate::history::{KeptGarbage, ReferredFiles, referred_files};
 use crate::large_values::ValueStore;
 use crate::pins::PinFence;
 use crate::stream::Stream;
@@ -56,35 +55,6 @@ pub struct Space {
     pub history_bytes: u64,
     /// The garbage that held history may keep, or 0 without a hold.
     pub hold_bytes: u64,
-}
-
-/// The garbage in value files that the history keeps on disk.
-#[derive(Debug, Default)]
-pub struct KeptGarbage {
-    /// For each segment's writer and name, the garbage in its oldest file that has any, and in all newer files.
-    by_segment: BTreeMap<(Tag, Version), u64>,
-    /// The garbage that the history may keep without a hold.
-    allowed_bytes: u64,
-}
-
-impl KeptGarbage {
-    /// Returns `history`, or the garbage that the `held` segments keep if that is nearer to its limit.
-    pub(crate) fn nearer_to_limit(
-        &self,
-        history: HoldUsage,
-        held: impl Iterator<Item = (Tag, Version)>,
-    ) -> HoldUsage {
-        let kept = held.filter_map(|segment| self.by_segment.get(&segment).copied());
-        let garbage = HoldUsage {
-            held_bytes: kept.max().unwrap_or(0),
-            limit_bytes: history.limit_bytes.max(self.allowed_bytes),
-        };
-
-        // Compares the two fractions without a division, since a limit can be zero.
-        let is_nearer = u128::from(garbage.held_bytes) * u128::from(history.limit_bytes)
-            > u128::from(history.held_bytes) * u128::from(garbage.limit_bytes);
-        if is_nearer { garbage } else { history }
-    }
 }
 
 /// The result of a round.

@@ -9,7 +9,7 @@ use plinth_types::{KeyRange, Version};
 const MOST_BYTES: usize = 16 << 20;
 
 /// Returns the memory that a change takes.
-pub(super) fn memory(change: &RowChange) -> usize {
+pub(crate) fn memory(change: &RowChange) -> usize {
     change.size() + size_of::<RowChange>()
 }
 
@@ -24,7 +24,7 @@ pub(super) fn within(change: &RowChange, range: &KeyRange) -> Option<RowChange> 
 }
 
 /// Collects the changes of some ranges, and ends the response only between two versions.
-pub(super) struct FeedPage<'a> {
+pub(crate) struct FeedPage<'a> {
     ranges: &'a [KeyRange],
     /// True if the ranges are disjoint and in order, as those of gateways are.
     is_ordered: bool,
@@ -36,7 +36,7 @@ pub(super) struct FeedPage<'a> {
 }
 
 impl<'a> FeedPage<'a> {
-    pub(super) fn new(ranges: &[KeyRange], after: Version, budget: usize) -> FeedPage<'_> {
+    pub(crate) fn new(ranges: &[KeyRange], after: Version, budget: usize) -> FeedPage<'_> {
         FeedPage {
             ranges,
             is_ordered: ranges
@@ -48,14 +48,14 @@ impl<'a> FeedPage<'a> {
     }
 
     /// Returns the ranges that may contain a key, or all without one. A gateway asks for up to a thousand.
-    pub(super) fn candidates(&self, key: Option<&[u8]>) -> &'a [KeyRange] {
+    pub(crate) fn candidates(&self, key: Option<&[u8]>) -> &'a [KeyRange] {
         let Some(key) = key.filter(|_| self.is_ordered) else { return self.ranges };
         let end = self.ranges.partition_point(|range| range.from.as_bytes() <= key);
         &self.ranges[end.saturating_sub(1)..end]
     }
 
     /// Adds the next change. Returns false, and adds nothing, if the page is full and the change begins a new version.
-    pub(super) fn add(&mut self, change: &RowChange) -> bool {
+    pub(crate) fn add(&mut self, change: &RowChange) -> bool {
         if !self.pass(change.version) {
             return false;
         }
@@ -75,7 +75,7 @@ impl<'a> FeedPage<'a> {
     }
 
     /// As [`FeedPage::add`], for a change of other keys.
-    pub(super) fn pass(&mut self, version: Version) -> bool {
+    pub(crate) fn pass(&mut self, version: Version) -> bool {
         if self.budget == 0 && self.answer.version < version {
             self.answer.more = true;
             return false;
@@ -85,12 +85,12 @@ impl<'a> FeedPage<'a> {
     }
 
     /// Ends the page after the current version.
-    pub(super) fn exhaust(&mut self) {
+    pub(crate) fn exhaust(&mut self) {
         self.budget = 0;
     }
 
     /// Returns the response. It extends to `through` unless a change was left out.
-    pub(super) fn finish(mut self, through: Version) -> RowChanges {
+    pub(crate) fn finish(mut self, through: Version) -> RowChanges {
         if !self.answer.more {
             self.answer.version = self.answer.version.max(through);
         }

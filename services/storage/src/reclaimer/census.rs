@@ -11,9 +11,9 @@ use plinth_store::{Direction, Reader as _, Rows, ScanLimit, StoreError};
 use plinth_types::{KeyRange, Tag, Version};
 use tokio::time::Instant;
 
-use super::{KeptGarbage, Room, Space};
-use crate::history::ReferredFiles;
+use super::{Room, Space};
 use crate::history::archive::EarlyExpiry;
+use crate::history::{KeptGarbage, ReferredFiles};
 use crate::large_values::ValueStore;
 use crate::row;
 use crate::tables::{self, HEADERS, USER};

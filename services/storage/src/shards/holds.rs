@@ -10,8 +10,8 @@ use plinth_system_config::SystemConfig;
 use plinth_types::{ServiceRef, Version};
 use tokio::time::Instant;
 
+use crate::history::KeptGarbage;
 use crate::history::archive::Hold;
-use crate::reclaimer::KeptGarbage;
 
 /// How long a storage waits for the first report, from its first assignment. Exports and snapshots do not outlast so long a time
 /// without gateways, but the continuous backup does, so a cluster that has one waits indefinitely.
