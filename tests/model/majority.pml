@@ -376,7 +376,7 @@ inline append(i) {
   fi
 }
 
-/* The storage: services/storage/src/stream.rs. A stalled director may assign it to any generation, so the model does not wait
+/* The storage: services/storage/src/shard/stream.rs. A stalled director may assign it to any generation, so the model does not wait
  * for the logs to join. */
 
 inline assign_storage(e) {

@@ -17,8 +17,8 @@ fn main() -> ExitCode {
     plinth::main(|memory| {
         purge::set_engine_share(memory);
         Arc::new(RocksDisk::new(RocksOptions {
-            warm_table: Some(plinth_storage::tables::USER),
-            blob_table: Some(plinth_storage::tables::VALUES),
+            warm_table: Some(plinth_storage::format::tables::USER),
+            blob_table: Some(plinth_storage::format::tables::VALUES),
             ..RocksOptions::with_memory(memory)
         }))
     })

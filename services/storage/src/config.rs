@@ -6,7 +6,7 @@ use std::time::Duration;
 use plinth_api::Target;
 use plinth_store::ScanLimit;
 
-use crate::value_files::FileLimits;
+use crate::format::value_files::FileLimits;
 
 /// How a storage is run.
 #[derive(Clone, Debug)]

@@ -16,26 +16,26 @@ use tokio::sync::mpsc;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
-use crate::command::{Command, refuse, respond};
-use crate::env::Env;
-use crate::feed::Feed;
-use crate::file_collector::FileCollector;
-use crate::flush::Flusher;
-use crate::ingest::{Advance, Demand, Ingest};
-use crate::kept_config::KeptConfig;
-use crate::missed_epochs;
-use crate::movement::{
+use crate::format::records::Found;
+use crate::shard::stream::Stream;
+use crate::support::command::{Command, refuse, respond};
+use crate::support::env::Env;
+use crate::support::shards::Shards;
+use crate::tasks::feed::Feed;
+use crate::tasks::file_collector::FileCollector;
+use crate::tasks::flush::Flusher;
+use crate::tasks::ingest::{Advance, Demand, Ingest};
+use crate::tasks::kept_config::KeptConfig;
+use crate::tasks::missed_epochs;
+use crate::tasks::movement::{
     CopyReceiver, CopySource, Reshaped, Reshaper, SummarySource, serve_history, take_backfill_step,
 };
-use crate::read::{PastReader, Reader, ShardConfigReader};
-use crate::records::Found;
-use crate::repair::Repairer;
-use crate::retention::{HistoryExpiry, adopt_hold};
-use crate::scrub::Scrubber;
-use crate::shards::Shards;
-use crate::slicer::Slicer;
-use crate::statistics::Statistics;
-use crate::stream::Stream;
+use crate::tasks::read::{PastReader, Reader, ShardConfigReader};
+use crate::tasks::repair::Repairer;
+use crate::tasks::retention::{HistoryExpiry, adopt_hold};
+use crate::tasks::scrub::Scrubber;
+use crate::tasks::slicer::Slicer;
+use crate::tasks::statistics::Statistics;
 
 /// After this much work on commands, the driver lets the connections on its thread send the responses. They would otherwise
 /// wait for every queued command, while their callers are idle.

@@ -15,15 +15,15 @@ use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_types::{Key, KeyRange, Version};
 use tokio::time::sleep;
 
-use crate::copy::Copying;
-use crate::history::ReferredFiles;
-use crate::history::resumption::Resumption;
-use crate::history::summary::Summary;
-use crate::large_values::ValueStore;
-use crate::query::{Found, Query, Streams};
+use crate::format::history::ReferredFiles;
+use crate::format::history::resumption::Resumption;
+use crate::format::history::summary::Summary;
+use crate::format::large_values::ValueStore;
 use crate::refusal::Refusal;
-use crate::stream::{Accepted, Stream};
-use crate::window::RowBudget;
+use crate::shard::copy::Copying;
+use crate::shard::query::{Found, Query, Streams};
+use crate::shard::stream::{Accepted, Stream};
+use crate::shard::window::RowBudget;
 
 /// The bugs that a shard has for the length of an assignment.
 #[derive(Clone, Copy, Default)]

@@ -14,7 +14,7 @@
 //! | The next pull, at most 25 ms later, returns entry 120, which reports 110 as committed. Watchers get the change, and a flush is scheduled. | `ingest`, `feed` | 120 | 110 | 100 |
 //! | After 250 ms, one synced write stores the new row, the change with the old row for the history, and the position 110. | `flush` | 120 | 110 | 110 |
 //! | Each log that holds the tag is told that this storage no longer needs 110. | `ingest` | 120 | 110 | 110 |
-//! | Once 110 is older than the window, about 5 s, `a` leaves memory. Reads at 100 then come from the history, until that expires. | [`stream`], `retention` | | | |
+//! | Once 110 is older than the window, about 5 s, `a` leaves memory. Reads at 100 then come from the history, until that expires. | [`stream`](shard::stream), `retention` | | | |
 //!
 //! After a crash before the synced write, the storage pulls again from 100. A recovery between the first two steps drops
 //! 110 from the window; it is pulled again if the recovery has kept it.
@@ -23,16 +23,25 @@
 //!
 //! # Layers
 //!
-//! Each layer imports only from those below it.
+//! Each layer imports only from those below it, and each folder's comment lists its modules.
 //!
-//! | modules | own |
+//! | layer | owns |
 //! |---|---|
-//! | `driver`; `routes` | the order of events; the endpoints, which reach the driver through `command` |
-//! | `ingest`, `slicer`, `flush`, `read`, `feed`, `retention`, `file_collector`, [`reclaimer`], `movement`, `statistics`, `scrub`, `repair`, `kept_config`, `missed_epochs`, `log_routes` | their waiting requests, tasks and disk operations |
-//! | `shards` | the assignment, and one `Shard` with all state of each tag |
+//! | `startup`, `driver`, `routes` | the start, the order of events, and the endpoints, which send commands to the driver |
+//! | [`tasks`] | the driver's jobs, such as ingestion, flushes, reads and watches |
+//! | `support` | the set of shards, the commands, and the resources that all tasks share |
 //! | `faults` | the deliberate bugs of the simulation |
-//! | [`stream`], [`window`], [`history`], [`copy`], [`records`], `counts`, `load` | each tag's data and its stored state, without tasks or timers |
-//! | [`large_values`], [`old_data`], [`tables`], [`value_files`], [`value_keys`], [`row`] | the formats on disk |
+//! | [`shard`] | one tag's data in memory, and the rules by which it is changed and read |
+//! | `config`, `refusal` | the limits and the errors |
+//! | [`format`](mod@format) | the data on disk |
+//!
+//! | to see | read |
+//! |---|---|
+//! | how a mutation is applied | `tasks/ingest.rs`, then `shard/stream.rs` and `shard/window/apply.rs` |
+//! | how it becomes durable | `tasks/flush.rs`, then `shard/stream/flush.rs` |
+//! | how a read is served | `routes/rows.rs`, then `tasks/read/current.rs` and `shard/query.rs` |
+//! | how an older version is read | `tasks/read/past.rs`, then `format/history/reader.rs` |
+//! | what is on disk | `format/tables.rs` and `format/records.rs` |
 //!
 //! # Invariants
 //!
@@ -53,63 +62,22 @@
 //!   the children until a commit under their shard map is known;
 //! - a kept configuration is never replaced by an older one;
 //! - a part of a copy is never taken for a whole one, whatever happens while it is taken, and
-//!   nothing of it is read: [`copy`] has the argument.
+//!   nothing of it is read: [`copy`](shard::copy) has the argument.
 //!
 //! A storage that joins a team takes a copy from the members that its assignment names, and gives
 //! copies to others. It decides neither: the director chooses the members. A member that needs what
 //! every log has dropped says so in `/readyz` and goes on asking.
 
-mod background;
-mod cleared;
-mod command;
 mod config;
-pub mod copy;
-pub mod copy_pages;
-mod counts;
-mod delivery;
 mod driver;
-mod env;
 mod faults;
-mod feed;
-mod file_collector;
-mod flush;
-pub mod history;
-mod ingest;
-mod kept_config;
-pub mod large_values;
-mod load;
-mod log_routes;
-mod meters;
-mod missed_epochs;
-mod movement;
-mod mutations;
-pub mod old_data;
-pub mod page;
-mod pins;
-mod prefetch;
-mod query;
-mod read;
-pub mod reclaimer;
-pub mod records;
+pub mod format;
 mod refusal;
-mod repair;
-mod response_memory;
-mod retention;
 mod routes;
-pub mod row;
-mod scrub;
-mod shards;
-mod slicer;
+pub mod shard;
 mod startup;
-mod statistics;
-pub mod stream;
-pub mod tables;
-mod transfer;
-pub mod value_files;
-pub mod value_keys;
-mod versioned_key;
-mod waiters;
-pub mod window;
+mod support;
+pub mod tasks;
 
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@ use plinth_store::StoreError;
 use plinth_system_config::EncodeError;
 use plinth_types::{Epoch, Key, StoreId, Tag, Version};
 
-use crate::tables::{DAMAGED_HISTORY, DAMAGED_ROWS};
+use crate::format::tables::{DAMAGED_HISTORY, DAMAGED_ROWS};
 
 /// Why a request is refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]

@@ -25,7 +25,7 @@ use plinth_api::storage::{
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, FENCED, Json, Routes, STORED, SharedRoutes, operations};
 
-use crate::command::{Command, Handle};
+use crate::support::command::{Command, Handle};
 
 /// How a read may fail, beside a wrong epoch.
 const READ: &[ErrorCode] = &[

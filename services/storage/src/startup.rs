@@ -19,13 +19,13 @@ use plinth_store::{Disk, StoreError};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::command::Command;
 use crate::config::{Config, Limits};
 use crate::driver::Driver;
-use crate::env::Env;
-use crate::large_values::ValueStore;
-use crate::old_data;
-use crate::records::{self, Found, ReadError, TABLES};
+use crate::format::large_values::ValueStore;
+use crate::format::old_data;
+use crate::format::records::{self, Found, ReadError, TABLES};
+use crate::support::command::Command;
+use crate::support::env::Env;
 
 /// The check of `/readyz` that says whether the store is open.
 const CHECK: &str = "store";

@@ -27,7 +27,7 @@ pub fn store(cluster: &Path, worker: &str, node: &str) -> PathBuf {
 /// It has none, or it runs.
 pub fn spoil_configuration(cluster: &Path, worker: &str, node: &str) -> anyhow::Result<()> {
     use plinth_log::records::{ENTRIES, META};
-    use plinth_storage::records::{self, SYSTEM, TABLES};
+    use plinth_storage::format::records::{self, SYSTEM, TABLES};
     let path = store(cluster, worker, node);
     ensure!(path.is_dir(), "{} is missing", path.display());
     let (tables, rows): (&[Table], &[(Table, &[u8])]) = match worker.rsplit_once('-') {

@@ -17,7 +17,7 @@ use plinth_node::limits::Tuning;
 use plinth_node::roster::World;
 use plinth_service::{Secret, Secrets, StateReads};
 use plinth_simulation::Simulation;
-use plinth_storage::records::{CONFIG, META, SYSTEM};
+use plinth_storage::format::records::{CONFIG, META, SYSTEM};
 use plinth_store::{Disk, DiskDelays, Image, SimulatedDisk};
 use plinth_system_config::{Parameters, keys};
 use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceName, ServiceRef, Zone};

@@ -14,9 +14,9 @@ use plinth_service::{Answer, Failure, Json};
 use plinth_types::{KeyRange, Version};
 use tokio::time::{Instant, sleep};
 
-use crate::command::{Command, Handle};
-use crate::query::Query;
 use crate::refusal::Refusal;
+use crate::shard::query::Query;
+use crate::support::command::{Command, Handle};
 
 /// How long an estimate waits for the sample's first scan, and how often it asks meanwhile.
 const SCAN_WAIT: Duration = Duration::from_secs(1);

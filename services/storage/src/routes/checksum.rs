@@ -6,9 +6,9 @@ use plinth_service::Failure;
 use plinth_types::{KeyRange, KeyRow, Row, Value};
 
 use super::rows;
-use crate::command::Handle;
-use crate::query::Query;
-use crate::row;
+use crate::format::row;
+use crate::shard::query::Query;
+use crate::support::command::Handle;
 
 /// A checksum's byte limit is its row limit times this.
 const BYTES_PER_ROW: u64 = 256;

@@ -3,7 +3,7 @@
 use plinth_api::storage::{HistoryRequest, PackedResponse, PageRequest};
 use plinth_service::Answer;
 
-use crate::command::{Command, Handle};
+use crate::support::command::{Command, Handle};
 
 /// `POST /v1/packed_pages`.
 pub(super) async fn packed_page(handle: Handle, request: PageRequest) -> Answer<PackedResponse> {

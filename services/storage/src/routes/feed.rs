@@ -3,7 +3,7 @@
 use plinth_api::storage::{ChangesRequest, FilteredChangesRequest, RowChanges};
 use plinth_service::Answer;
 
-use crate::command::{Command, Handle};
+use crate::support::command::{Command, Handle};
 
 /// `POST /v1/applied_changes`.
 pub(super) async fn applied_changes(handle: Handle, request: ChangesRequest) -> Answer<RowChanges> {

@@ -8,8 +8,8 @@ use plinth_api::storage::{RowWatchAnswer, RowWatchRequest};
 use plinth_service::Failure;
 use tokio::time::Instant;
 
-use crate::command::{Command, Handle, KeyWait};
-use crate::waiters::deadline_after;
+use crate::support::command::{Command, Handle, KeyWait};
+use crate::support::waiters::deadline_after;
 
 /// The feed omits most system keys, so they are compared at this interval.
 const SYSTEM_KEY_INTERVAL: Duration = Duration::from_millis(50);

@@ -5,9 +5,9 @@ use plinth_service::Failure;
 use plinth_types::KeyRow;
 
 use super::rows;
-use crate::command::Handle;
-use crate::query::{Found, Query};
 use crate::refusal::Refusal;
+use crate::shard::query::{Found, Query};
+use crate::support::command::Handle;
 
 /// The most bytes of values in the response to a read of keys. A read of more is refused.
 const VALUE_BYTES: usize = 32 << 20;

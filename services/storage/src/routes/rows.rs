@@ -10,9 +10,9 @@ use plinth_api::storage::{
 use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
 
-use crate::command::{Command, Handle};
-use crate::page::COUNTED_ROWS;
-use crate::query::{Found, Query};
+use crate::format::page::COUNTED_ROWS;
+use crate::shard::query::{Found, Query};
+use crate::support::command::{Command, Handle};
 
 pub(super) async fn read(handle: &Handle, query: Query) -> Result<Found, Failure> {
     Ok(handle.ask(|reply| Command::Read(query, reply)).await?.claim()?)

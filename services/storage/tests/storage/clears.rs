@@ -7,9 +7,9 @@ use plinth_api::ErrorCode;
 use plinth_api::storage::{ASSIGN, READ, RowWatchRequest, WATCH_ROW};
 use plinth_api::storage::{RangeContent, RangeRead};
 use plinth_storage::Limits;
-use plinth_storage::page::RangePage;
-use plinth_storage::tables::Base;
-use plinth_storage::window::{Commit, Header, RowBudget, Window};
+use plinth_storage::format::page::RangePage;
+use plinth_storage::format::tables::Base;
+use plinth_storage::shard::window::{Commit, Header, RowBudget, Window};
 use plinth_store::{Direction, Scanned, StoreError};
 use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Mutation, Row, Value, Version};
 

@@ -7,12 +7,13 @@ use std::sync::atomic::AtomicU64;
 use futures::future::BoxFuture;
 use plinth_api::storage::{HistoryLimits, PageRequest};
 use plinth_runtime::Random as _;
-use plinth_storage::copy::{Copying, PageFault, PageHeader, StoredPage};
-use plinth_storage::history::archive::backfill::PeriodWriter;
-use plinth_storage::history::archive::{Archive, Retention};
-use plinth_storage::records::{self, Position};
-use plinth_storage::tables::{Base as _, OnDisk, USER};
-use plinth_storage::{Limits, Refusal, copy_pages};
+use plinth_storage::format::history::archive::backfill::PeriodWriter;
+use plinth_storage::format::history::archive::{Archive, Retention};
+use plinth_storage::format::records::{self, Position};
+use plinth_storage::format::tables::{Base as _, OnDisk, USER};
+use plinth_storage::shard::copy::{Copying, PageFault, PageHeader, StoredPage};
+use plinth_storage::shard::copy_pages;
+use plinth_storage::{Limits, Refusal};
 use plinth_store::{
     Batch, Direction, DiskDelays, Durability, SimulatedDisk, Store as _, StoreError,
 };

@@ -9,11 +9,11 @@ use plinth_api::storage::{
 };
 use plinth_runtime::Runtime;
 use plinth_storage::Refusal;
-use plinth_storage::history::archive::Retention;
-use plinth_storage::page::RangePage;
-use plinth_storage::stream::Stream;
-use plinth_storage::tables::META;
-use plinth_storage::window::RowBudget;
+use plinth_storage::format::history::archive::Retention;
+use plinth_storage::format::page::RangePage;
+use plinth_storage::format::tables::META;
+use plinth_storage::shard::stream::Stream;
+use plinth_storage::shard::window::RowBudget;
 use plinth_store::{Direction, Durability, Reader, ScanLimit, Scanned, StoreError, Table};
 use plinth_types::{Epoch, Key, KeyRange, KeyRow, Mutation, Row, VERSIONS_SINCE, Version};
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use plinth_api::storage::HistoryLimits;
-use plinth_storage::history::archive::Retention;
-use plinth_storage::reclaimer::Space;
-use plinth_storage::row;
-use plinth_storage::tables::{META, USER, VALUES};
-use plinth_storage::value_files::FileLimits;
-use plinth_storage::window::RowBudget;
+use plinth_storage::format::history::archive::Retention;
+use plinth_storage::format::row;
+use plinth_storage::format::tables::{META, USER, VALUES};
+use plinth_storage::format::value_files::FileLimits;
+use plinth_storage::shard::window::RowBudget;
+use plinth_storage::tasks::reclaimer::Space;
 use plinth_store::{Batch, Change, Durability, Reader as _, Store as _};
 use plinth_types::{Key, KeyRange, Mutation, Row, Version};
 

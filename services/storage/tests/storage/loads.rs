@@ -2,8 +2,8 @@
 
 use std::cell::Cell;
 
-use plinth_storage::tables::Base;
-use plinth_storage::window::{Commit, Header, RowBudget, Window};
+use plinth_storage::format::tables::Base;
+use plinth_storage::shard::window::{Commit, Header, RowBudget, Window};
 use plinth_store::{Direction, Scanned, StoreError};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, Version};
 use proptest::collection::vec;

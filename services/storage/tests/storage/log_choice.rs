@@ -3,8 +3,8 @@
 use plinth_api::log::PullAnswer;
 use plinth_api::storage::{ASSIGN, Assignment, READ, Status};
 use plinth_storage::Limits;
-use plinth_storage::records::Position;
-use plinth_storage::stream::{Stream, Unusable};
+use plinth_storage::format::records::Position;
+use plinth_storage::shard::stream::{Stream, Unusable};
 use plinth_types::{Epoch, KeyRange, Version};
 
 use crate::fixture::{Log, generation};

@@ -12,19 +12,19 @@ use plinth_api::log::Generation;
 use plinth_api::storage::{HistoryLimits, RangeContent, RangeRead, RangeRows};
 use plinth_runtime::{Random, Runtime};
 use plinth_storage::Refusal;
-use plinth_storage::copy::Copying;
-use plinth_storage::history::archive::Retention;
-use plinth_storage::history::summarizer::Summarizer;
-use plinth_storage::large_values::ValueStore;
-use plinth_storage::page::RangePage;
-use plinth_storage::reclaimer::{Reclaimer, Round, Space};
-use plinth_storage::records::{self, Position, TABLES};
-use plinth_storage::row::{self, PLACE_BYTES};
-use plinth_storage::stream::{Stream, Unusable, Urgency};
-use plinth_storage::tables::{HEADERS, VALUES};
-use plinth_storage::value_files::{FileLimits, Place};
-use plinth_storage::value_keys;
-use plinth_storage::window::{RowBudget, Slices};
+use plinth_storage::format::history::archive::Retention;
+use plinth_storage::format::history::summarizer::Summarizer;
+use plinth_storage::format::large_values::ValueStore;
+use plinth_storage::format::page::RangePage;
+use plinth_storage::format::records::{self, Position, TABLES};
+use plinth_storage::format::row::{self, PLACE_BYTES};
+use plinth_storage::format::tables::{HEADERS, VALUES};
+use plinth_storage::format::value_files::{FileLimits, Place};
+use plinth_storage::format::value_keys;
+use plinth_storage::shard::copy::Copying;
+use plinth_storage::shard::stream::{Stream, Unusable, Urgency};
+use plinth_storage::shard::window::{RowBudget, Slices};
+use plinth_storage::tasks::reclaimer::{Reclaimer, Round, Space};
 use plinth_store::{
     Batch, Change, Direction, Disk, DiskDelays, Durability, Reader, ScanLimit, Scanned,
     SimulatedDisk, Store, StoreError, Table,

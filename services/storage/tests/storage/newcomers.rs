@@ -12,7 +12,7 @@ use plinth_api::storage::{
 use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Faults, Runtime};
 use plinth_storage::Limits;
-use plinth_storage::copy::StoredPage;
+use plinth_storage::shard::copy::StoredPage;
 use plinth_store::SimulatedDisk;
 use plinth_system_config::{FORMAT_LEVEL, keys};
 use plinth_types::{

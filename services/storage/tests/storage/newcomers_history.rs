@@ -7,7 +7,7 @@ use plinth_api::storage::{
 };
 use plinth_runtime::Runtime;
 use plinth_storage::Limits;
-use plinth_storage::records::{META, TABLES};
+use plinth_storage::format::records::{META, TABLES};
 use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk};
 use plinth_system_config::{FORMAT_LEVEL, TagOrigin, keys};
 use plinth_types::{Key, KeyRange, KeyRow, Mutation, Tag, Version};

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use plinth_api::storage::{ASSIGN, READ};
 use plinth_runtime::{Faults, Runtime};
-use plinth_storage::copy::Copying;
-use plinth_storage::old_data::{CURSOR, convert_rows, first_old_key};
-use plinth_storage::records::{self, CopyRecord, META, Position, TABLES, USER};
-use plinth_storage::row;
+use plinth_storage::format::old_data::{CURSOR, convert_rows, first_old_key};
+use plinth_storage::format::records::{self, CopyRecord, META, Position, TABLES, USER};
+use plinth_storage::format::row;
+use plinth_storage::shard::copy::Copying;
 use plinth_store::{
     Batch, Direction, Disk as _, Durability, Rows, SimulatedDisk, Store, StoreError, record,
 };

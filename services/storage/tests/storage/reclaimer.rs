@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use plinth_runtime::Runtime;
-use plinth_storage::large_values::ValueStore;
-use plinth_storage::reclaimer::{Reclaimer, Round};
-use plinth_storage::tables::{META, TABLES, USER};
+use plinth_storage::format::large_values::ValueStore;
+use plinth_storage::format::tables::{META, TABLES, USER};
+use plinth_storage::tasks::reclaimer::{Reclaimer, Round};
 use plinth_store::data_files::{FILES, FileChange};
 use plinth_store::{
     Batch, Direction, Disk as _, Durability, Reader, ScanLimit, Scanned, SimulatedDisk, Store,

@@ -6,7 +6,7 @@ use plinth_api::storage::{
 };
 use plinth_runtime::Runtime;
 use plinth_storage::Limits;
-use plinth_storage::stream::Stream;
+use plinth_storage::shard::stream::Stream;
 use plinth_store::{Reader, SimulatedDisk};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Version};
 
@@ -216,7 +216,7 @@ async fn a_damaged_summary_hides_no_deletion() {
 
     assert!(disk.corrupt_row(
         "/data/storage-1/store".as_ref(),
-        plinth_storage::records::META,
+        plinth_storage::format::records::META,
         b"summary/\0\0\0\x01"
     ));
     for (key, expected) in [("deleted", Err(ErrorCode::HistoryGone)), ("kept", Ok(vec![]))] {

@@ -11,7 +11,8 @@ use plinth_api::storage::{
     ROW_CHANGES, RangeContent, RangeRead, RangeRowsRequest,
 };
 use plinth_runtime::{Faults, Runtime};
-use plinth_storage::{Limits, records};
+use plinth_storage::Limits;
+use plinth_storage::format::records;
 use plinth_store::SimulatedDisk;
 use plinth_system_config::keys;
 use plinth_types::{

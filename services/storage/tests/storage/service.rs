@@ -621,7 +621,7 @@ async fn a_kept_configuration_that_cannot_be_read_is_said_and_healed_by_the_next
     disk.power_loss(&*Runtime::real().random());
     drop(storage);
     let store = PathBuf::from("/data/storage-1/store");
-    assert!(disk.corrupt_row(&store, plinth_storage::records::META, b"config"));
+    assert!(disk.corrupt_row(&store, plinth_storage::format::records::META, b"config"));
     let storage = start(&disk).await;
     assert_eq!(storage.ask(KEPT, &Nothing {}).await.unwrap_err(), ErrorCode::Damaged);
     storage.ask(KEEP, &request(4, 8)).await.unwrap();

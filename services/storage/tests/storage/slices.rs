@@ -6,7 +6,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use plinth_api::storage::{APPLIED_CHANGES, ChangesRequest, READ, ROW_CHANGES, RowChanges};
-use plinth_storage::{Limits, records};
+use plinth_storage::Limits;
+use plinth_storage::format::records;
 use plinth_store::{DiskDelays, SimulatedDisk};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Version};
 use tokio::time::Instant;

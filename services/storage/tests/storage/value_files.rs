@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use plinth_storage::history::archive::{EarlyExpiry, Retention};
-use plinth_storage::reclaimer::Space;
-use plinth_storage::tables::{Base as _, HEADERS, OnDisk, USER};
-use plinth_storage::value_files::FileLimits;
-use plinth_storage::window::RowBudget;
+use plinth_storage::format::history::archive::{EarlyExpiry, Retention};
+use plinth_storage::format::tables::{Base as _, HEADERS, OnDisk, USER};
+use plinth_storage::format::value_files::FileLimits;
+use plinth_storage::shard::window::RowBudget;
+use plinth_storage::tasks::reclaimer::Space;
 use plinth_store::data_files::{FILES, FileChange};
 use plinth_store::{
     Batch, Change, Direction, Durability, Reader as _, ScanLimit, Store as _, StoreError,

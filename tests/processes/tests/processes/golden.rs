@@ -12,11 +12,11 @@ use plinth_api::coordinator::Nodes;
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::storage::{RangeContent, RangeRead};
-use plinth_storage::large_values::ValueStore;
-use plinth_storage::page::RangePage;
-use plinth_storage::records::{self, TABLES, USER};
-use plinth_storage::stream::Stream;
-use plinth_storage::value_files::FileLimits;
+use plinth_storage::format::large_values::ValueStore;
+use plinth_storage::format::page::RangePage;
+use plinth_storage::format::records::{self, TABLES, USER};
+use plinth_storage::format::value_files::FileLimits;
+use plinth_storage::shard::stream::Stream;
 use plinth_store::{Batch, Disk as _, Durability, Store};
 use plinth_store_rocksdb::RocksDisk;
 use plinth_system_config::{

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use plinth_runtime::Random;
-use plinth_storage::tables::{USER, VALUES};
-use plinth_storage::value_keys::STAMPS;
+use plinth_storage::format::tables::{USER, VALUES};
+use plinth_storage::format::value_keys::STAMPS;
 use plinth_store::DiskDelays;
 use plinth_store::data_files::FILES;
 use plinth_types::{NodeId, ServiceKind, ServiceRef};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use futures::future::join_all;
 use plinth_simulation::When;
-use plinth_storage::records::USER;
+use plinth_storage::format::records::USER;
 use plinth_store::DiskDelays;
 use plinth_system_config::{Parameters, ShardMap};
 use plinth_test_simulation::Shape;

@@ -10,7 +10,7 @@ use plinth_api::{Nothing, Target};
 use plinth_runtime::Scope;
 use plinth_service::{Peers, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When, child};
-use plinth_storage::records::USER;
+use plinth_storage::format::records::USER;
 use plinth_test_simulation::{Cluster, Fate, Gateway, Shape, User, log_if_asked};
 use tokio::time::sleep;
 

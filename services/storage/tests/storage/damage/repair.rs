@@ -7,7 +7,7 @@ use plinth_api::check::{REPAIR, RepairRequest, SCRUB, ScrubRequest};
 use plinth_api::commit_proxy::Peer;
 use plinth_api::storage::{ASSIGN, Assignment, CopySource, READ};
 use plinth_storage::Limits;
-use plinth_storage::tables::TABLES;
+use plinth_storage::format::tables::TABLES;
 use plinth_store::data_files::FILES;
 use plinth_store::{Batch, Direction, Disk as _, Durability, SimulatedDisk};
 use plinth_types::{Epoch, Mutation, StoreId, Version};
