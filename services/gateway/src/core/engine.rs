@@ -16,6 +16,7 @@ use plinth_types::{KeyRange, Version};
 use super::counts::Counts;
 use super::large_keys::LargeKeys;
 use super::lease_holders::KnownHolders;
+use super::locks::hints::PlaceHints;
 use super::memory::{Reservation, ResponseBudget};
 use super::renewals::Renewals;
 use super::watch::Watches;
@@ -39,6 +40,7 @@ pub(crate) struct Engine {
     large_keys: LargeKeys,
     watches: Watches,
     counts: Counts,
+    place_hints: PlaceHints,
     long_reads: LongReads,
     gatekeeper: Arc<Gatekeeper>,
     recorder: Arc<Recorder>,
@@ -73,6 +75,7 @@ impl Engine {
                 config,
             ),
             counts: Counts::default(),
+            place_hints: PlaceHints::default(),
             long_reads: LongReads::new(config.backup.hold_timeout),
             gatekeeper,
             recorder,
@@ -164,6 +167,10 @@ impl<'a> Scoped<'a> {
 
     pub(super) fn counts(&self) -> &'a Counts {
         &self.engine.counts
+    }
+
+    pub(super) fn place_hints(&self) -> &'a PlaceHints {
+        &self.engine.place_hints
     }
 
     pub(super) fn large_keys(&self) -> &'a LargeKeys {

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use plinth_simulation::Options;
+use plinth_test_simulation::Shape;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::{Client, Reply, simulate};
+use crate::harness::{Client, Reply, Testbed, simulate, simulate_with};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -29,6 +31,40 @@ async fn leader(client: &Client) -> Value {
 
 fn token(reply: &Reply) -> u64 {
     reply.field("token").parse().expect("a version")
+}
+
+/// Returns the names of a stream's events, without repetitions.
+fn event_names(stream: &Reply) -> Vec<&str> {
+    let mut names: Vec<&str> =
+        stream.body.lines().filter_map(|line| line.strip_prefix("event: ")).collect();
+    names.dedup();
+    names
+}
+
+/// Runs `test` on a fast network that counts requests.
+fn simulate_counting(test: impl AsyncFnOnce(&Testbed) + 'static) {
+    let latency = Duration::ZERO..=Duration::from_millis(1);
+    let options = Options { counts_requests: true, latency, ..Options::default() };
+    let result = simulate_with(options, &Shape::default(), 1, None, async move |bed| {
+        test(bed).await;
+        Ok(())
+    });
+    result.expect("the test's own checks");
+}
+
+/// Returns the number of range reads that the storages have received, from any service.
+fn range_reads(bed: &Testbed) -> u64 {
+    let counts = bed.world.traffic().expect("counts").requests();
+    counts.iter().filter(|(kind, _)| kind.ends_with("/range_rows")).map(|(_, count)| count).sum()
+}
+
+/// Sends a request 90 times, to the gateways in turn, and returns the range reads of that time.
+async fn range_reads_of(bed: &Testbed, request: &str, status: u16) -> u64 {
+    let before = range_reads(bed);
+    for number in 0..90 {
+        assert_eq!(bed.anonymous.at(number % 3).send(request).await.status, status, "{request}");
+    }
+    range_reads(bed) - before
 }
 
 #[test]
@@ -153,10 +189,7 @@ fn a_stream_of_holders_opens_during_an_outage() {
             bed.power(3).await;
         });
         assert_eq!(stream.status, 200, "{}", stream.body);
-        let mut events: Vec<&str> =
-            stream.body.lines().filter_map(|line| line.strip_prefix("event: ")).collect();
-        events.dedup();
-        assert_eq!(events[..2], ["unavailable", "holder"], "{}", stream.body);
+        assert_eq!(event_names(&stream)[..2], ["unavailable", "holder"], "{}", stream.body);
         assert!(stream.body.contains(r#""value":"ada""#), "{}", stream.body);
         Ok(())
     });
@@ -314,4 +347,141 @@ fn a_client_that_loses_a_race_or_its_lease_does_not_hold_the_lock() {
         Ok(())
     });
     result.expect("the losers");
+}
+
+#[test]
+fn repeated_requests_do_not_read_the_queue() {
+    simulate_counting(async |bed| {
+        let client = &bed.anonymous;
+        let mut leases = Vec::new();
+        for _ in 0..10 {
+            let lease = grant(client, 600).await;
+            acquire(client, &lease, "value", "0s").await;
+            leases.push(lease);
+        }
+        let post = |name: &str, lease: &str, tickets: &str| {
+            let body = json!({"lease": lease, "tickets": tickets});
+            format!("POST /v1/locks/{name}?wait=0s {body}")
+        };
+
+        // A lock without a queue shows the reads of renewals and of background work.
+        let allowed = range_reads_of(bed, &post("other", &leases[0], "off"), 200).await + 30;
+        assert!(range_reads_of(bed, "GET /v1/leases?lock=job", 200).await >= 90);
+
+        for (request, status) in [
+            (post("job", &leases[0], "required"), 200),
+            (post("job", &leases[1], "required"), 409),
+            (post("job", &leases[9], "required"), 409),
+            ("GET /v1/locks/job".to_owned(), 200),
+        ] {
+            let reads = range_reads_of(bed, &request, status).await;
+            assert!(reads <= allowed, "{request}: {reads} reads, {allowed} allowed");
+        }
+    });
+}
+
+#[test]
+fn a_waiter_whose_known_predecessor_has_moved_keeps_its_turn() {
+    let result = simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        let ada = grant(client, 600).await;
+        let bert = grant(client, 600).await;
+        let cleo = grant(client, 600).await;
+
+        // The gateway learns the order Ada, Bert, Cleo.
+        let ticket = acquire(client, &ada, "ada", "0s").await.field("ticket");
+        for lease in [&bert, &cleo, &cleo] {
+            assert_eq!(acquire(client, lease, "waiter", "0s").await.status, 409);
+        }
+
+        // Ada loses her ticket, and gets the same key in the last place at another gateway.
+        client.send(&format!("DELETE /v1/keys/{ticket}")).await.json();
+        assert_eq!(acquire(&client.at(1), &ada, "ada", "0s").await.status, 409);
+        for (lease, status) in [(&ada, 409), (&bert, 200), (&cleo, 409)] {
+            assert_eq!(acquire(client, lease, "next", "0s").await.status, status);
+        }
+
+        revoke(client, &bert).await;
+        assert_eq!(acquire(client, &ada, "ada", "0s").await.status, 409);
+        assert_eq!(acquire(client, &cleo, "cleo", "0s").await.status, 200);
+        Ok(())
+    });
+    result.expect("the order");
+}
+
+#[test]
+fn a_follower_does_not_read_the_queue_when_waiters_join() {
+    simulate_counting(async |bed| {
+        // Only a read of the queue finds a holder that is a client of etcd.
+        let client = &bed.anonymous;
+        client.etcd().send(r#"POST /v3/lock/lock {"name":"am9i"}"#).await.json();
+        let lease = grant(client, 600).await;
+        let add_waiters = async |round: &str| {
+            let before = range_reads(bed);
+            for number in 0..60 {
+                let key = format!("job/plinth-lock-{round}{number}");
+                let body =
+                    json!({"mutations": [{"set": {"key": key, "value": "v", "lease": lease}}]});
+                client.send(&format!("POST /v1/transactions {body}")).await.json();
+            }
+            range_reads(bed) - before
+        };
+
+        let alone = add_waiters("a").await;
+        let listener = client.listening(20 * SECOND);
+        let (stream, followed) = tokio::join!(listener.send("GET /v1/locks/job"), add_waiters("b"));
+        assert_eq!(event_names(&stream), ["holder"], "{}", stream.body);
+        assert!(followed <= alone + 20, "{followed} reads with a follower, {alone} without");
+    });
+}
+
+#[test]
+fn a_queue_takes_its_documented_number_of_keys_although_they_fill_several_pages() {
+    simulate_counting(async |bed| {
+        let client = &bed.anonymous;
+        let name = "n".repeat(120);
+        for batch in 0..20 {
+            let lease = grant(client, 600).await;
+            let set = |number| {
+                let key = format!("{name}/plinth-lock-{batch}-{number}");
+                json!({"set": {"key": key, "value": "v".repeat(250), "lease": lease}})
+            };
+            let body = json!({"mutations": Vec::from_iter((0..500).map(set))});
+            client.until(200, &format!("POST /v1/transactions {body}")).await;
+        }
+
+        for (status, detail) in [(409, "is taken"), (400, "more than 10000 keys")] {
+            let body = json!({"lease": grant(client, 600).await});
+            let reply = client.send(&format!("POST /v1/locks/{name}?wait=0s {body}")).await;
+            assert_eq!(reply.status, status, "{}", reply.body);
+            assert!(reply.body.contains(detail), "{}", reply.body);
+        }
+    });
+}
+
+#[test]
+fn a_stream_of_holders_reports_an_outage_before_a_waiter_gives_up_and_then_recovers() {
+    let result = simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        let ada = grant(client, 600).await;
+        acquire(client, &ada, "ada", "0s").await.json();
+
+        // The outage lasts until the brief stream ends, which is less than a waiter's 15 s.
+        let brief = async {
+            let stream = client.listening(10 * SECOND).send("GET /v1/locks/job").await;
+            bed.power(3).await;
+            stream
+        };
+        let outage = async {
+            client.listening(SECOND).send("GET /v1/locks/job").await;
+            bed.power(1).await;
+        };
+        let listener = client.listening(50 * SECOND);
+        let (brief, long, ()) = tokio::join!(brief, listener.send("GET /v1/locks/job"), outage);
+
+        assert_eq!(event_names(&brief), ["holder", "unavailable"], "{}", brief.body);
+        assert_eq!(event_names(&long), ["holder", "unavailable", "holder"], "{}", long.body);
+        Ok(())
+    });
+    result.expect("the streams");
 }

@@ -5,24 +5,25 @@
 //! increase.
 
 use plinth_api::ErrorCode;
-use plinth_api::leases::{LOCK_TICKET, LeaseId};
+use plinth_api::leases::LeaseId;
 use plinth_api::locks::{AcquireLock, AcquiredLock, LOCK_VALUE_LIMIT, LockTickets};
 use plinth_client::{Isolation, Transaction};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Row, Value, Version};
 use tokio::time::Instant;
 
-use super::queue::{LockQueue, PAGE_BYTES, Place, Precedence, find_place, queue_range};
+use super::hints::PlaceHint;
+use super::queue::{
+    Contender, LockQueue, PAGE_BYTES, Place, Precedence, QUEUE_LIMIT, find_place, is_contender,
+    owner_text, queue_range, ticket_key,
+};
 use crate::access::{Put, PutKind};
 use crate::core::engine::Scoped;
-use crate::core::lease_ids::lease_hash;
 use crate::core::leases::ended;
 use crate::errors::{BodyError, invalid};
 
 /// A longer name gets no ticket, because that could exceed the limits on keys and URLs.
 const MAX_NAME_BYTES: usize = 1_000;
-
-const HAS_DATA: &str = "is also a folder of other keys, which begin with the name and a slash";
 
 /// One lease's request for a lock.
 pub(crate) struct LockClaim {
@@ -48,6 +49,17 @@ pub(crate) enum Standing {
     Unsettled,
 }
 
+/// The rows that each step reads.
+struct ClaimRows {
+    lock: Option<Row>,
+    /// The ticket, if it has the contender's lease.
+    own_ticket: Option<Row>,
+    /// True if the ticket's key does not exist, so that writing it takes the last place.
+    is_newcomer: bool,
+    /// A key for whose deletion the ticket must wait, if one is known without reading the queue.
+    blocker: Option<Key>,
+}
+
 /// The standing after a transaction's commit, and the keys that it sets with the contender's lease.
 type Decision = (Standing, Vec<(Key, Value)>);
 
@@ -67,12 +79,10 @@ impl LockClaim {
             return Err(no_ticket(&name, "is binary or too long"));
         }
 
-        // Readers of the keys must not learn the lease's id, with which they could renew it.
-        let owner = format!("{:016x}", lease_hash(lease));
+        let owner = owner_text(lease);
         let mut ticket = None;
         if is_text && tickets != LockTickets::Off {
-            let parts = [name.as_bytes(), b"/", LOCK_TICKET.as_bytes(), owner.as_bytes()];
-            ticket = Some(Key::from(parts.concat()));
+            ticket = Some(ticket_key(&name, &owner));
         }
         Ok(LockClaim { name, lease, owner, ticket, is_ticket_required, value })
     }
@@ -132,12 +142,8 @@ impl LockClaim {
         transaction: &Transaction,
     ) -> Result<Decision, BodyError> {
         let version = transaction.read_version().await?;
-        let keys = self.keys();
-        let rows =
-            transaction.get_rows(&keys, Isolation::Snapshot, LOCK_VALUE_LIMIT as u32).await?;
-        let mut rows = rows.into_iter();
-        let lock = rows.next().flatten();
-        let own_ticket = rows.next().flatten().filter(|row| row.lease == Some(self.lease));
+        let ClaimRows { lock, own_ticket, is_newcomer, blocker } =
+            self.read_rows(scoped, transaction).await?;
 
         // A ticket that is written again keeps its place. If it has been deleted meanwhile, it would get a new one.
         let mut writes = Vec::new();
@@ -167,7 +173,9 @@ impl LockClaim {
 
         // No older contender can appear after the ticket, so reading the queue needs no conflict.
         let mut ahead = None;
-        if let (Some(key), Some(row)) = (&self.ticket, &own_ticket) {
+        if blocker.is_some() {
+            ahead = blocker;
+        } else if let (Some(key), Some(row)) = (&self.ticket, &own_ticket) {
             let created = row.created.unwrap_or_default();
             let precedence = Precedence::Contenders;
             match find_place(scoped, &self.name, key, created, precedence, version).await? {
@@ -179,19 +187,23 @@ impl LockClaim {
             let queue = self.read_queue(scoped, version).await?;
             if queue.has_data {
                 if self.is_ticket_required {
-                    return Err(no_ticket(&self.name, HAS_DATA).into());
+                    return Err(no_ticket(&self.name, &obstacle(&queue)).into());
                 }
                 // A client of etcd that only waits for the data counts too: it gets the lock once that is deleted.
                 let last = queue.contenders.into_iter().rfind(|contender| contender.is_etcd);
-                ahead = last.and_then(|mut contender| contender.keys.pop());
+                ahead = last.as_ref().and_then(key_to_follow);
             } else {
                 writes.push((key.clone(), self.value.clone().unwrap_or_default()));
-                // Joining is a blind write, so contenders do not conflict. Only an unused lock is taken in the same commit.
-                if !queue.is_empty || lock.is_some() {
+                // Joining is a blind write, so contenders do not conflict. Only an unused lock is
+                // taken in the same commit.
+                if queue.key_count == 0 && lock.is_none() {
+                    transaction.add_read_conflict(&queue_range(&self.name))?;
+                    ticket = Some(key.clone());
+                } else if is_newcomer && let Some(last) = queue.contenders.last() {
+                    ahead = key_to_follow(last);
+                } else {
                     return Ok((Standing::Unsettled, writes));
                 }
-                transaction.add_read_conflict(&queue_range(&self.name))?;
-                ticket = Some(key.clone());
             }
         }
 
@@ -208,6 +220,40 @@ impl LockClaim {
         writes.push((self.name.clone(), Value::from(self.owner.as_str())));
         let held = AcquiredLock { token: Version::ZERO, owner: self.owner.clone(), ticket };
         Ok((Standing::Holds(held), writes))
+    }
+
+    /// Reads the contender's keys and the one that was last known to be ahead, without conflicts.
+    async fn read_rows(
+        &self,
+        scoped: &Scoped<'_>,
+        transaction: &Transaction,
+    ) -> Result<ClaimRows, BodyError> {
+        let hint = self.ticket.as_ref().and_then(|own| scoped.place_hints().place(&self.name, own));
+        let mut keys = self.keys();
+        if let Some(PlaceHint::Behind(key)) = &hint {
+            keys.push(key.clone());
+        }
+
+        let rows =
+            transaction.get_rows(&keys, Isolation::Snapshot, LOCK_VALUE_LIMIT as u32).await?;
+        let mut rows = rows.into_iter();
+        let lock = rows.next().flatten();
+        let ticket = rows.next().flatten();
+        let hinted = rows.next().flatten();
+        let is_newcomer = ticket.is_none();
+        let own_ticket = ticket.filter(|row| row.lease == Some(self.lease));
+
+        // A hint counts only if these rows prove that the contender must wait for that key.
+        let blocker = match (hint, &own_ticket, hinted) {
+            (Some(PlaceHint::Behind(key)), Some(own), Some(row))
+                if row.created < own.created && is_contender(&self.name, &key, row.lease) =>
+            {
+                Some(key)
+            }
+            (Some(PlaceHint::First), Some(_), _) if lock.is_some() => Some(self.name.clone()),
+            _ => None,
+        };
+        Ok(ClaimRows { lock, own_ticket, is_newcomer, blocker })
     }
 
     /// Returns true if a holder that has no ticket must give up the lock, because a client of etcd may have it too.
@@ -235,11 +281,25 @@ impl LockClaim {
     ) -> Result<LockQueue, BodyError> {
         let memory = scoped.begin_read(PAGE_BYTES).await?;
         let deadline = Instant::now() + memory.time_left();
-        Ok(LockQueue::read(scoped, &self.name, version, deadline).await?)
+        Ok(LockQueue::read_keys(scoped, &self.name, version, deadline).await?)
     }
 
     fn is_holder(&self, lock: &Row) -> bool {
         lock.lease == Some(self.lease) && lock.value.as_bytes() == self.owner.as_bytes()
+    }
+}
+
+/// Returns the key whose deletion shows that a contender has left.
+fn key_to_follow(contender: &Contender) -> Option<Key> {
+    contender.keys().pop()
+}
+
+/// Explains why a queue that [has data](LockQueue::has_data) takes no ticket.
+fn obstacle(queue: &LockQueue) -> String {
+    if queue.key_count > QUEUE_LIMIT {
+        format!("already has more than {QUEUE_LIMIT} keys below it")
+    } else {
+        "is also a folder of other keys, which begin with the name and a slash".to_owned()
     }
 }
 

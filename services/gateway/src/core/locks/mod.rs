@@ -13,9 +13,11 @@
 //! | module | job |
 //! |---|---|
 //! | `queue` | reads the holder and the waiters, or one contender's place |
+//! | `hints` | remembers the places, so that a repeated request need not read the queue |
 //! | `follow` | waits for changes to their keys |
 //! | `claim` | writes the keys of a contender of the HTTP API |
 
 pub(crate) mod claim;
 pub(crate) mod follow;
+pub(super) mod hints;
 pub(crate) mod queue;

@@ -173,7 +173,8 @@ impl Contact {
         self.wait_until(!self.was_lost).await;
     }
 
-    pub(super) async fn until_lost(&mut self) {
+    /// Waits until contact is lost, which may be the case already.
+    pub(crate) async fn until_lost(&mut self) {
         self.wait_until(true).await;
     }
 

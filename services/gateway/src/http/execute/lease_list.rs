@@ -182,9 +182,9 @@ impl PageReader<'_> {
 
     async fn select_by_lock(&self, name: &Key) -> Result<Selection, ClientError> {
         let queue = LockQueue::read(self.scoped, name, self.version, self.deadline).await?;
-        let select = |Contender { lease, keys, role, .. }| Selected {
-            lock: Some(role),
-            ..Selected::new(lease, keys, false)
+        let select = |contender: Contender| {
+            let selected = Selected::new(contender.lease, contender.keys(), false);
+            Selected { lock: Some(contender.role), ..selected }
         };
         let leases = queue.contenders.into_iter().map(select).collect();
         Ok(Selection { leases, cursor: None, prefix_has_data: queue.has_data })

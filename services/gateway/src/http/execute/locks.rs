@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::locks::{AcquiredLock, LOCK_VALUE_LIMIT, LockStatus};
+use plinth_api::storage::RowChange;
 use plinth_client::{ClientError, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
@@ -12,9 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::core::engine::Scoped;
 use crate::core::locks::claim::{LockClaim, Standing};
-use crate::core::locks::follow::Follower;
-use crate::core::locks::queue::{LockQueue, PAGE_BYTES, queue_range};
-use crate::core::watch::Detail;
+use crate::core::locks::follow::{Follower, WaitError};
+use crate::core::locks::queue::{Contender, PAGE_BYTES, find_holder, queue_range};
+use crate::core::watch::{Contact, Detail};
 use crate::errors::failed;
 
 /// How often a waiter without the watch grant reads the lock.
@@ -85,8 +86,14 @@ async fn follow(scoped: &Scoped<'_>, range: KeyRange, after: Version) -> Result<
         .map(Follower)
 }
 
+/// The state of a lock at one version.
+pub(crate) struct LockReading {
+    pub(crate) status: LockStatus,
+    holder: Option<Contender>,
+}
+
 /// Returns the state of a lock at the latest version.
-pub(crate) async fn status(scoped: &Scoped<'_>, name: &Key) -> Result<LockStatus, Failure> {
+pub(crate) async fn read(scoped: &Scoped<'_>, name: &Key) -> Result<LockReading, Failure> {
     scoped.authorize_read(&queue_range(name))?;
     scoped.admit_read(&KeyRange::single(name))?;
     let memory = scoped.begin_read(PAGE_BYTES).await?;
@@ -97,15 +104,14 @@ pub(crate) async fn status(scoped: &Scoped<'_>, name: &Key) -> Result<LockStatus
     let read = database.run(within, async |transaction: Transaction| {
         let version = transaction.read_version().await?;
         let mut status = LockStatus { held: false, value: None, token: None, version };
-        let queue = LockQueue::read(scoped, name, version, deadline).await?;
-        let Some(holder) = queue.contenders.into_iter().find(|contender| contender.role.holds)
-        else {
-            return Ok(status);
+        let Some(holder) = find_holder(scoped, name, version, deadline).await? else {
+            return Ok(LockReading { status, holder: None });
         };
 
         status.held = true;
-        let rows = database.rows_at(&holder.keys, version, LOCK_VALUE_LIMIT as u32, within).await?;
-        for (key, row) in holder.keys.iter().zip(rows) {
+        let keys = holder.keys();
+        let rows = database.rows_at(&keys, version, LOCK_VALUE_LIMIT as u32, within).await?;
+        for (key, row) in keys.iter().zip(rows) {
             let Some(row) = row else { continue };
             if key == name {
                 status.token = row.changed;
@@ -113,7 +119,7 @@ pub(crate) async fn status(scoped: &Scoped<'_>, name: &Key) -> Result<LockStatus
                 status.value = Some(row.value);
             }
         }
-        Ok::<_, ClientError>(status)
+        Ok::<_, ClientError>(LockReading { status, holder: Some(holder) })
     });
     Box::pin(read).await.map_err(failed)
 }
@@ -121,6 +127,7 @@ pub(crate) async fn status(scoped: &Scoped<'_>, name: &Key) -> Result<LockStatus
 /// The state of a lock, with watches of the keys that may change it.
 pub(crate) struct LockWatch {
     pub(crate) status: LockStatus,
+    holder: Option<Contender>,
     lock: Follower,
     queue: Follower,
 }
@@ -136,21 +143,71 @@ impl LockWatch {
     pub(crate) async fn after(
         scoped: &Scoped<'_>,
         name: &Key,
-        status: LockStatus,
+        LockReading { status, holder }: LockReading,
     ) -> Result<LockWatch, Failure> {
         let lock = follow(scoped, KeyRange::single(name), status.version).await?;
         let queue = follow(scoped, queue_range(name), status.version).await?;
-        Ok(LockWatch { status, lock, queue })
+        Ok(LockWatch { status, holder, lock, queue })
     }
 
-    /// Returns when the state may have changed.
+    /// Returns a signal that outlasts this watch.
+    pub(crate) fn contact(&self) -> LockContact {
+        LockContact { lock: self.lock.0.contact(), queue: self.queue.0.contact() }
+    }
+
+    /// Returns when the state may have changed. Waiters that come and go do not change it.
     pub(crate) async fn until_changed(mut self) -> Result<(), Failure> {
-        let changes = tokio::select! {
-            biased;
-            changes = self.lock.next() => changes,
-            changes = self.queue.next() => changes,
+        let holder = self.holder.as_ref();
+        let queue = &mut self.queue;
+        let until_holder_changed = async {
+            while let Some(changes) = queue.next().await? {
+                if changes.iter().any(|change| concerns(change, holder)) {
+                    break;
+                }
+            }
+            Ok::<_, WaitError>(())
         };
-        changes?;
+        tokio::select! {
+            biased;
+            changes = self.lock.next() => drop(changes?),
+            changed = until_holder_changed => changed?,
+        }
         Ok(())
+    }
+}
+
+/// Returns true if a change below `NAME/` may alter the holder or its value.
+fn concerns(change: &RowChange, holder: Option<&Contender>) -> bool {
+    let Some(holder) = holder else { return true };
+    let lease = change.row.as_ref().and_then(|row| row.lease);
+    change.to.is_some() || lease == Some(holder.lease) || holder.keys().contains(&change.key)
+}
+
+/// Reports whether the gateway can read the keys of a lock.
+pub(crate) struct LockContact {
+    lock: Contact,
+    queue: Contact,
+}
+
+impl LockContact {
+    /// Fails while any of the keys cannot be read.
+    pub(crate) fn check(&mut self) -> Result<(), Failure> {
+        if self.lock.lost().is_some() || self.queue.lost().is_some() {
+            return Err(WaitError::CutOff.into());
+        }
+        Ok(())
+    }
+
+    /// Runs `work`, but fails as soon as any of the keys cannot be read.
+    pub(crate) async fn guard<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        tokio::select! {
+            biased;
+            () = self.lock.until_lost() => Err(WaitError::CutOff.into()),
+            () = self.queue.until_lost() => Err(WaitError::CutOff.into()),
+            result = work => result,
+        }
     }
 }

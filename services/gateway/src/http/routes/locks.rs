@@ -155,8 +155,8 @@ async fn status(
 ) -> Result<Response, Failure> {
     let GetLock { name, is_stream } = request;
     if !is_stream {
-        let read = async { locks::status(&admitted.authenticate(&name).await?, &name).await };
-        let status = admitted.observe("lock get", pin!(read)).await?;
+        let read = async { locks::read(&admitted.authenticate(&name).await?, &name).await };
+        let status = admitted.observe("lock get", pin!(read)).await?.status;
         return Ok(respond::json(status.version, status));
     }
 
@@ -185,16 +185,21 @@ async fn open_stream(
 ) -> Result<Result<LockWatch, Failure>, Failure> {
     let scoped = admitted.authenticate(name).await?;
     LockWatch::authorize(&scoped, name)?;
-    match events::opened(locks::status(&scoped, name).await)? {
-        Ok(status) => LockWatch::after(&scoped, name, status).await.map(Ok),
+    match events::opened(locks::read(&scoped, name).await)? {
+        Ok(reading) => LockWatch::after(&scoped, name, reading).await.map(Ok),
         Err(failure) => Ok(Err(failure)),
     }
 }
 
-async fn read_and_watch(admitted: &Admitted, name: &Key) -> Result<LockWatch, Failure> {
+async fn read_and_watch(readmission: &Readmission, name: &Key) -> Result<LockWatch, Failure> {
+    let admitted = readmission.admit().await?;
     let scoped = admitted.authenticate(name).await?;
-    let status = locks::status(&scoped, name).await?;
-    LockWatch::after(&scoped, name, status).await
+    let reading = locks::read(&scoped, name).await?;
+    let watch = LockWatch::after(&scoped, name, reading).await?;
+
+    // A read may succeed before contact is regained, and the stream must not alternate meanwhile.
+    watch.contact().check()?;
+    Ok(watch)
 }
 
 /// Streams the states of a lock until the caller loses access.
@@ -207,7 +212,7 @@ fn holders(
         let mut next = first;
         let mut reported = None;
         loop {
-            let changed = match next {
+            next = match next {
                 Ok(watch) => {
                     let LockStatus { held, value, token, .. } = watch.status.clone();
                     let state = Some((held, value, token));
@@ -215,23 +220,22 @@ fn holders(
                         reported = state;
                         yield events::named("holder", &watch.status);
                     }
-                    watch.until_changed().await
-                }
-                Err(failure) => Err(failure),
-            };
 
-            if let Err(Failure(problem)) = changed {
-                if !problem.is_transient() {
-                    return;
+                    let mut contact = watch.contact();
+                    let next_state = async {
+                        watch.until_changed().await?;
+                        Box::pin(read_and_watch(&readmission, &name)).await
+                    };
+                    contact.guard(Box::pin(next_state)).await
                 }
-                // Even the same state then shows that the stream is current again.
-                reported = None;
-                yield events::named("unavailable", &problem);
-                sleep(RETRY).await;
-            }
-            next = match readmission.admit().await {
-                Ok(admitted) => Box::pin(read_and_watch(&admitted, &name)).await,
-                Err(failure) => Err(failure),
+                Err(Failure(problem)) if problem.is_transient() => {
+                    // Even the same state then shows that the stream is current again.
+                    reported = None;
+                    yield events::named("unavailable", &problem);
+                    sleep(RETRY).await;
+                    Box::pin(read_and_watch(&readmission, &name)).await
+                }
+                Err(_) => return,
             };
         }
     }
