@@ -7,6 +7,7 @@ mod epoch_fence;
 mod error;
 mod last_change;
 mod link;
+mod transport;
 
 pub mod activity;
 pub mod backup;
@@ -49,9 +50,10 @@ pub mod users;
 pub use call::{
     Answered, CallError, Client, Endpoint, HEADER_CLUSTER, HEADER_EPOCH, HEADER_FROM,
     HEADER_INCARNATION, HEADER_REQUEST_ID, HEADER_SECRET, HEADER_SERVED_BY, HEADER_TRACE,
-    HEADER_VERSION, Nothing, Route, Target, TimeLimit, TransportError, encode_linked,
+    HEADER_VERSION, Nothing, encode_linked,
 };
 pub use epoch_fence::{Acceptance, EpochFence, FenceError};
 pub use error::{ErrorCode, Outcome, Problem, Retry};
 pub use last_change::ChangeTracker;
 pub use link::{LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links};
+pub use transport::{Route, Target, TimeLimit, TransportError};
