@@ -24,41 +24,6 @@ const CHANGE_RECORDED: &str =
 
 const JSON: &str = "application/json";
 
-/// Makes [`Routes`](crate::Routes) from a table of operations.
-///
-/// ```text
-/// operations! {
-///     tag = "log";
-///
-///     /// Appends an entry, and responds once it is fsynced.
-///     service: linked_json(log::PUSH, push).fails(FENCED);
-///     /// Returns the log's status.
-///     observer: custom(log::STATUS, status);
-/// }
-/// ```
-///
-/// A row says who may call, by naming a method of `Routes`. The rest of it is a constructor of [`Operation`], and any of
-/// its other methods. In the OpenAPI document, the row's comment is the summary, and the handler's name is the
-/// `operationId`. The tag is optional.
-#[macro_export]
-macro_rules! operations {
-    (
-        $(tag = $tag:literal;)?
-        $(
-            $(#[doc = $summary:literal])+
-            $access:ident: $constructor:ident($endpoint:path, $handler:path)
-                $(.$method:ident $(::<$type:ty>)? ($($argument:expr),*))*;
-        )+
-    ) => {{
-        let tags: &[&str] = &[$($tag)?];
-        $crate::Routes::new()$(.$access(
-            $crate::Operation::$constructor(&$endpoint, $handler)
-                .named(tags, stringify!($handler), &[$($summary),+])
-                $(.$method $(::<$type>)? ($($argument),*))*
-        ))+
-    }};
-}
-
 /// A handler that needs only the service's state and the endpoint's request:
 /// `async fn(S, Req) -> Answer<Resp>`.
 pub trait PlainHandler<S, Req, Resp>:
@@ -324,7 +289,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::Routes;
+    use crate::{Routes, operations};
 
     const POST: Endpoint<Echo, Echo> = Endpoint::post("/v1/echo");
     const GET: Endpoint<HealthQuery, Nothing> = Endpoint::get("/v1/echo");

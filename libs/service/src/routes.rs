@@ -10,6 +10,41 @@ use crate::link::LinkRoutes;
 use crate::operation::Operation;
 use crate::router::Handler;
 
+/// Makes [`Routes`] from a table of operations.
+///
+/// ```text
+/// operations! {
+///     tag = "log";
+///
+///     /// Appends an entry, and responds once it is fsynced.
+///     service: linked_json(log::PUSH, push).fails(FENCED);
+///     /// Returns the log's status.
+///     observer: custom(log::STATUS, status);
+/// }
+/// ```
+///
+/// A row says who may call, by naming a method of `Routes`. The rest of it is a constructor of [`Operation`], and any of
+/// its other methods. In the OpenAPI document, the row's comment is the summary, and the handler's name is the
+/// `operationId`. The tag is optional.
+#[macro_export]
+macro_rules! operations {
+    (
+        $(tag = $tag:literal;)?
+        $(
+            $(#[doc = $summary:literal])+
+            $access:ident: $constructor:ident($endpoint:path, $handler:path)
+                $(.$method:ident $(::<$type:ty>)? ($($argument:expr),*))*;
+        )+
+    ) => {{
+        let tags: &[&str] = &[$($tag)?];
+        $crate::Routes::new()$(.$access(
+            $crate::Operation::$constructor(&$endpoint, $handler)
+                .named(tags, stringify!($handler), &[$($summary),+])
+                $(.$method $(::<$type>)? ($($argument),*))*
+        ))+
+    }};
+}
+
 /// Routes that are made once a process, without their state. To declare them takes longer than all else
 /// that a service does at its start, and in a process of many services each starts again and again.
 ///
