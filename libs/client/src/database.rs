@@ -472,7 +472,7 @@ impl Database {
         options: RowOptions,
         within: Duration,
     ) -> Result<RowPage, ClientError> {
-        self.reads().ranges.past(range, version, within).await?.page(range, options).await
+        self.reads().ranges.past_page(range, version, options, within).await
     }
 
     /// Returns the number of keys that a range had at `version`.
@@ -722,7 +722,10 @@ impl Database {
         within: Duration,
     ) -> Result<ChangesAnswer, ClientError> {
         let answer = self.row_changes(ranges, after, wait, within).await?;
-        previous::complete(self, answer, within).boxed().await.map(ChangesAnswer::from)
+        previous::complete(&self.reads().ranges, answer, within)
+            .boxed()
+            .await
+            .map(ChangesAnswer::from)
     }
 
     /// As [`Database::changes`], with whole rows, for a caller that handles very large transactions itself. A change with
@@ -766,7 +769,7 @@ impl Database {
         value_limit: u32,
         within: Duration,
     ) -> Result<(), ClientError> {
-        previous::read(self, changes, value_limit, within).boxed().await
+        previous::read(&self.reads().ranges, changes, value_limit, within).boxed().await
     }
 
     /// As [`Database::row_changes`], but returns a change about when its writer gets the response, instead of a batch later.

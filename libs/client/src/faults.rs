@@ -5,9 +5,8 @@
 use plinth_api::commit_proxy::CommitRequest;
 use plinth_api::storage::RowChanges;
 use plinth_runtime::Runtime;
-use plinth_types::{Key, Mutation, Version};
+use plinth_types::{Key, KeyRange, Mutation, Version};
 
-use crate::commits::Commit;
 use crate::topology::Followed;
 
 /// The client is served while the cluster is being restored, as only the restore itself should be.
@@ -46,13 +45,13 @@ pub(crate) fn on_marked(runtime: &Runtime, request: &mut CommitRequest) {
 }
 
 /// A group of puts omits its first one, or a group of updates does not conflict with the writes of its keys.
-pub(crate) fn on_group(runtime: &Runtime, group: &mut Commit) {
-    if group.reads.is_empty() {
+pub(crate) fn on_group(runtime: &Runtime, reads: &mut Vec<KeyRange>, mutations: &mut [Mutation]) {
+    if reads.is_empty() {
         if runtime.fault("client.group_omits_write") {
-            group.mutations[0] = Mutation::Set { key: Key::from("omitted"), value: "".into() };
+            mutations[0] = Mutation::Set { key: Key::from("omitted"), value: "".into() };
         }
     } else if runtime.fault("client.group_without_conflicts") {
-        group.reads.retain(|range| range.from.is_system());
+        reads.retain(|range| range.from.is_system());
     }
 }
 

@@ -65,6 +65,17 @@ impl RangeReader {
         Ok(RangeView { is_past, ..self.at(version, deadline) })
     }
 
+    /// Returns a page of the rows that a range had at a version in the history.
+    pub(crate) async fn past_page(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        options: RowOptions,
+        within: Duration,
+    ) -> Result<RowPage, ClientError> {
+        self.past(range, version, within).await?.page(range, options).await
+    }
+
     /// Returns one response's rows of a range, from the history unless they are system keys.
     pub(crate) async fn scan(
         &self,

@@ -370,7 +370,7 @@ async fn send(
     if writes > 1 && *lane != Lane::Puts {
         runtime.mark("client.updates_share_a_commit");
     }
-    faults::on_group(runtime, &mut group);
+    faults::on_group(runtime, &mut group.reads, &mut group.mutations);
     transaction.database.commits().commit(group, deadline).await
 }
 

@@ -8,17 +8,17 @@ use plinth_api::storage::{RowChange, RowChanges};
 use plinth_api::{ErrorCode, Problem};
 use plinth_types::KeyRange;
 
-use crate::database::Database;
 use crate::error::ClientError;
 use crate::reads::options::RowOptions;
+use crate::reads::ranges::RangeReader;
 
 const PAGE_BYTES: usize = 2 << 20;
 /// The maximum bytes of previous values that [`complete`] reads for one transaction.
 const COMPLETED_BYTES: usize = 256 << 20;
 
-/// As [`Database::read_previous`].
+/// As [`Database::read_previous`](crate::Database::read_previous).
 pub(crate) async fn read(
-    database: &Database,
+    reader: &RangeReader,
     changes: &mut [RowChange],
     value_limit: u32,
     within: Duration,
@@ -29,14 +29,14 @@ pub(crate) async fn read(
     for transaction in changes.chunk_by_mut(|a, b| a.version == b.version) {
         let mut wanted: Vec<&mut RowChange> = Vec::new();
         wanted.extend(transaction.iter_mut().filter(|change| is_wanted(change)));
-        read_transaction(database, &mut wanted, value_limit, within).await?;
+        read_transaction(reader, &mut wanted, value_limit, within).await?;
     }
     Ok(())
 }
 
 /// `changes` are of one version, and in key order.
 async fn read_transaction(
-    database: &Database,
+    reader: &RangeReader,
     changes: &mut [&mut RowChange],
     value_limit: u32,
     within: Duration,
@@ -48,21 +48,21 @@ async fn read_transaction(
         let range = KeyRange::new(part[0].key.clone(), part[part.len() - 1].key.successor());
         let options =
             RowOptions { limit, limit_bytes: PAGE_BYTES, value_limit, ..RowOptions::default() };
-        let page =
-            match database.rows_as_of(&range, part[0].version.minus(1), options, within).await {
-                // A large deletion or damage may concern only other keys between these.
-                Err(ClientError::Refused(problem))
-                    if matches!(problem.code, ErrorCode::HistoryGone | ErrorCode::Damaged)
-                        && part.len() > 1 =>
-                {
-                    span = part.len() / 2;
-                    continue;
-                }
-                Err(ClientError::Refused(problem)) if problem.code == ErrorCode::Damaged => {
-                    return Err(lost_previous(*problem, part[0]));
-                }
-                page => page?,
-            };
+        let before = part[0].version.minus(1);
+        let page = match reader.past_page(&range, before, options, within).await {
+            // A large deletion or damage may concern only other keys between these.
+            Err(ClientError::Refused(problem))
+                if matches!(problem.code, ErrorCode::HistoryGone | ErrorCode::Damaged)
+                    && part.len() > 1 =>
+            {
+                span = part.len() / 2;
+                continue;
+            }
+            Err(ClientError::Refused(problem)) if problem.code == ErrorCode::Damaged => {
+                return Err(lost_previous(*problem, part[0]));
+            }
+            page => page?,
+        };
 
         let count = match &page.rest {
             Some(rest) => part.partition_point(|change| change.key < rest.from),
@@ -93,7 +93,7 @@ fn lost_previous(problem: Problem, change: &RowChange) -> ClientError {
 
 /// Returns the first versions of some net changes, with a change for each key and all previous values.
 pub(crate) async fn complete(
-    database: &Database,
+    reader: &RangeReader,
     mut answer: RowChanges,
     within: Duration,
 ) -> Result<RowChanges, ClientError> {
@@ -115,7 +115,7 @@ pub(crate) async fn complete(
     if let Some(removal) = answer.changes.iter().find(|change| change.to.is_some()) {
         return Err(gone(removal));
     }
-    match read(database, &mut answer.changes, 0, within).await {
+    match read(reader, &mut answer.changes, 0, within).await {
         Err(ClientError::Refused(problem)) if problem.code == ErrorCode::HistoryGone => {
             let lacking = answer.changes.iter().find(|change| change.lacks_previous());
             return Err(lacking.map_or(ClientError::Refused(problem), gone));
@@ -131,7 +131,7 @@ pub(crate) async fn complete(
         );
         return Err(ClientError::Refused(Box::new(Problem::new(ErrorCode::LimitExceeded, detail))));
     }
-    read(database, &mut answer.changes, u32::MAX, within).await?;
+    read(reader, &mut answer.changes, u32::MAX, within).await?;
     answer.changes.retain(RowChange::has_effect);
     Ok(answer)
 }
