@@ -1,24 +1,11 @@
-//! Writes every key of a load once, in batches.
+//! The order and the progress of an import, which its writers advance and a load can follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::try_join_all;
 use parking_lot::{Mutex, MutexGuard};
-use plinth_runtime::{Runtime, Scope};
-use tokio::time::{Instant, sleep};
 
 use crate::data::shuffled;
-use crate::session::{Request, Session, Setup, Verdict};
-use crate::{Load, LoadError, Protocol};
-
-/// The most bytes of values in a batch, unless one value is larger.
-const BATCH_BYTES: usize = 256 << 10;
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// A batch is retried for this many request timeouts.
-const RETRY_TIMEOUTS: u32 = 12;
 
 /// The order in which an [`Import`] writes its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +16,8 @@ pub enum Order {
     Random,
 }
 
-/// An import of the keys `0..keys`. It can be run in stages and observed while it runs.
+/// An import of the keys `0..keys`. [`import_until`](crate::import_until) runs it in stages, and it
+/// can be observed meanwhile.
 #[derive(Debug)]
 pub struct Import {
     keys: u64,
@@ -72,42 +60,6 @@ impl Import {
         self.progress().retries.clone()
     }
 
-    /// Continues until `count` keys are written, with the servers, values and timeout of `load`.
-    ///
-    /// # Errors
-    /// The load is invalid, or a batch kept failing.
-    pub async fn write_until(
-        &self,
-        runtime: &Runtime,
-        load: &Load,
-        count: u64,
-    ) -> Result<(), LoadError> {
-        let addresses = load.check()?;
-        let (batch, writers) = match load.protocol {
-            Protocol::Plinth | Protocol::RustClient => (1_000, 4),
-            // By default etcd allows 128 operations in a transaction.
-            Protocol::Etcd | Protocol::EtcdGrpc => (128, 16),
-            Protocol::Zookeeper => (1, load.connections),
-        };
-        let batch = (BATCH_BYTES / load.value_size.max(1)).clamp(1, batch) as u64;
-        // Repeat any batches that a failed or cancelled stage left unacknowledged.
-        let (next, retries) = (self.written(), self.retries());
-        *self.progress() = Progress { next, retries, in_flight: BTreeSet::new() };
-
-        let (scope, _guard) = Scope::new();
-        let setup = Arc::new(Setup::new(runtime, &scope, load.clone(), addresses));
-        let writers = (0..writers.min(load.connections)).map(|number| {
-            let mut session = Session::new(Arc::clone(&setup), number);
-            async move {
-                while let Some(positions) = self.claim(batch, count.min(self.keys)) {
-                    self.write(&mut session, positions, load.timeout).await?;
-                }
-                Ok(())
-            }
-        });
-        try_join_all(writers).await.map(drop)
-    }
-
     pub(crate) fn key_at(&self, position: u64) -> u64 {
         match self.order {
             Order::Sorted => position,
@@ -119,7 +71,15 @@ impl Import {
         self.progress.lock()
     }
 
-    fn claim(&self, batch: u64, end: u64) -> Option<Range<u64>> {
+    /// Hands out again any batches that a failed or cancelled stage left unacknowledged.
+    pub(crate) fn begin_stage(&self) {
+        let (next, retries) = (self.written(), self.retries());
+        *self.progress() = Progress { next, retries, in_flight: BTreeSet::new() };
+    }
+
+    /// Returns the positions of the next batch of at most `batch` keys, among the first `count`.
+    pub(crate) fn claim(&self, batch: u64, count: u64) -> Option<Range<u64>> {
+        let end = count.min(self.keys);
         let mut progress = self.progress();
         let start = progress.next;
         if start >= end {
@@ -130,25 +90,12 @@ impl Import {
         Some(start..progress.next)
     }
 
-    async fn write(
-        &self,
-        session: &mut Session,
-        positions: Range<u64>,
-        timeout: Duration,
-    ) -> Result<(), LoadError> {
-        let keys: Vec<u64> = positions.clone().map(|position| self.key_at(position)).collect();
-        let started = Instant::now();
-        while let Verdict::Failed(code) = session.send(Request::PutAll(&keys)).await {
-            // Give up sooner if nothing has ever succeeded: the address or the token is probably wrong.
-            let written = self.written();
-            let patience = if written == 0 { timeout } else { timeout * RETRY_TIMEOUTS };
-            if started.elapsed() >= patience {
-                return Err(LoadError::Import { written, code });
-            }
-            *self.progress().retries.entry(code).or_default() += 1;
-            sleep(RETRY_PAUSE).await;
-        }
+    /// Notes that the batch at `positions` is written.
+    pub(crate) fn acknowledge(&self, positions: &Range<u64>) {
         self.progress().in_flight.remove(&positions.start);
-        Ok(())
+    }
+
+    pub(crate) fn count_retry(&self, code: String) {
+        *self.progress().retries.entry(code).or_default() += 1;
     }
 }

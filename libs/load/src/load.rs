@@ -7,7 +7,37 @@ use plinth_client::Secret;
 use plinth_types::ClusterId;
 use serde::Serialize;
 
-use crate::{Import, Protocol};
+use crate::Import;
+
+/// What a server speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    /// Plinth's gateway.
+    Plinth,
+    /// Plinth's commit proxies and storages, through the Rust client.
+    RustClient,
+    /// etcd's HTTP/JSON gateway, version 3.
+    Etcd,
+    /// etcd's gRPC API. All clients of one URL share a connection.
+    EtcdGrpc,
+    /// ZooKeeper's own protocol.
+    Zookeeper,
+}
+
+impl Protocol {
+    /// Its name in reports.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Protocol::Plinth => "plinth",
+            Protocol::RustClient => "rust-client",
+            Protocol::Etcd => "etcd",
+            Protocol::EtcdGrpc => "etcd-grpc",
+            Protocol::Zookeeper => "zookeeper",
+        }
+    }
+}
 
 /// One kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -12,7 +12,8 @@ use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use parking_lot::Mutex;
 use plinth_load::{
-    Amount, Import, Load, LoadError, Mix, Operation, Order, Pace, Protocol, drive, start,
+    Amount, Import, Load, LoadError, Mix, Operation, Order, Pace, Protocol, drive, import_until,
+    start,
 };
 use plinth_runtime::{Runtime, Scope, ScopeGuard};
 use serde_json::Value;
@@ -73,7 +74,7 @@ async fn an_import_retries_and_resumes_and_its_values_are_verified() {
             ..puts(url)
         };
         for count in [350, 3_500] {
-            import.write_until(&runtime, &reads, count).await.expect("written");
+            import_until(&runtime, &reads, &import, count).await.expect("written");
             assert_eq!(import.written(), count);
             assert_eq!(rows.lock().len() as u64, count);
             assert_eq!(drive(&runtime, reads.clone()).await.expect("valid").succeeded, 20);
@@ -88,7 +89,7 @@ async fn an_import_retries_and_resumes_and_its_values_are_verified() {
 async fn an_import_that_is_always_refused_gives_up() {
     let (url, _server) = serve(Router::new()).await.expect("a server");
     let load = Load { timeout: Duration::from_millis(200), ..puts(url) };
-    let result = Import::new(10, Order::Sorted).write_until(&Runtime::real(), &load, 10).await;
+    let result = import_until(&Runtime::real(), &load, &Import::new(10, Order::Sorted), 10).await;
     assert!(matches!(result, Err(LoadError::Import { written: 0, .. })), "{result:?}");
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plinth_load::{Import, Load};
+use plinth_load::{Import, Load, import_until};
 use tokio::time::{Instant, timeout};
 
 use crate::Bench;
@@ -17,7 +17,7 @@ pub(crate) async fn fill(
     count: u64,
 ) -> anyhow::Result<()> {
     let (started, first) = (Instant::now(), import.written());
-    let mut writing = Box::pin(import.write_until(&bench.world, load, count));
+    let mut writing = Box::pin(import_until(&bench.world, load, import, count));
     loop {
         let result = timeout(PROGRESS_INTERVAL, &mut writing).await;
         let (written, seconds) = (import.written(), started.elapsed().as_secs_f64());

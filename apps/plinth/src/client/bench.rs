@@ -162,7 +162,7 @@ async fn fill(world: &Runtime, load: &Load, args: &BenchArgs) -> Result<(), Load
     };
     let (keys, started) = (load.keys, Instant::now());
     let import = Import::new(keys, order);
-    let mut writing = Box::pin(import.write_until(world, load, keys));
+    let mut writing = Box::pin(plinth_load::import_until(world, load, &import, keys));
     loop {
         match timeout(PROGRESS_INTERVAL, &mut writing).await {
             Ok(result) => break result?,

@@ -11,48 +11,17 @@ use std::sync::Arc;
 
 use plinth_client::Database;
 use plinth_runtime::{Runtime, Scope};
-use serde::Serialize;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 
 use self::http_api::HttpApi;
 use crate::data::Values;
-use crate::{Load, Operation};
+use crate::{Load, Operation, Protocol};
 
 /// The code of a request that got no connection, or lost it.
 pub(crate) const CONNECTION: &str = "connection";
 /// The code of a request that was not answered in time.
 pub(crate) const TIMEOUT: &str = "timeout";
-
-/// What a server speaks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Protocol {
-    /// Plinth's gateway.
-    Plinth,
-    /// Plinth's commit proxies and storages, through the Rust client.
-    RustClient,
-    /// etcd's HTTP/JSON gateway, version 3.
-    Etcd,
-    /// etcd's gRPC API. All clients of one URL share a connection.
-    EtcdGrpc,
-    /// ZooKeeper's own protocol.
-    Zookeeper,
-}
-
-impl Protocol {
-    /// Its name in reports.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Protocol::Plinth => "plinth",
-            Protocol::RustClient => "rust-client",
-            Protocol::Etcd => "etcd",
-            Protocol::EtcdGrpc => "etcd-grpc",
-            Protocol::Zookeeper => "zookeeper",
-        }
-    }
-}
 
 /// What an answer means.
 #[derive(Clone, Debug, PartialEq, Eq)]

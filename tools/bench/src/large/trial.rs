@@ -58,7 +58,8 @@ impl<'a> Trial<'a> {
         })
         .await?;
         // The reader needs a key before the import proper begins.
-        self.import.write_until(&self.bench.world, &self.load(Operation::Put), 1).await?;
+        let puts = self.load(Operation::Put);
+        plinth_load::import_until(&self.bench.world, &puts, &self.import, 1).await?;
 
         let (keys, measures_rates) = (self.args.large_keys, phases.contains(&Phase::Rates));
         let (backs_up, mut backups) = (phases.contains(&Phase::Backup), Vec::new());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_load::{Amount, Import, Load, Operation, Order, drive};
+use plinth_load::{Amount, Import, Load, Operation, Order, drive, import_until};
 use tokio::time::sleep;
 
 use super::{Trial, summary};
@@ -29,7 +29,7 @@ impl Trial<'_> {
             ..self.load(operation)
         };
         let since_unix_ms = world.unix_ms();
-        import.write_until(world, &load(Operation::Put), KEYS).await?;
+        import_until(world, &load(Operation::Put), &import, KEYS).await?;
         self.status.wait_after_writes().await?;
         // A gateway accepts only 4,096 connections, and the trial holds some. The second one takes a few readers.
         let mut urls = vec![self.cluster.nodes[0].url.clone(); 63];
