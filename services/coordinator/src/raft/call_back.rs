@@ -15,7 +15,6 @@ use futures::future::{join, join_all};
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-use super::election::is_quorum;
 use super::network::{CallBackAnswer, Connection};
 use super::{Network, Raft, StoredMembership};
 use crate::config::{CALL_BACK_LIMIT, RAFT_CALL_LIMIT};
@@ -148,6 +147,11 @@ impl<'a> Voters<'a> {
     }
 }
 
+/// Returns whether `granted` has a majority of each set of voters. There are two sets while the membership changes.
+pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
+    voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
+}
+
 /// The proof that a member must give.
 #[derive(Clone, Copy)]
 enum Probe {
@@ -188,4 +192,18 @@ async fn until_true(attempts: &mut FuturesUnordered<impl Future<Output = bool>>)
         }
     }
     std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joint_membership_needs_both_majorities() {
+        let sets = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 3, 4])];
+        assert!(is_quorum(&sets[..1], &BTreeSet::from([1, 2])));
+        assert!(!is_quorum(&sets, &BTreeSet::from([1, 2])));
+        assert!(!is_quorum(&sets, &BTreeSet::from([1, 4, 5])));
+        assert!(is_quorum(&sets, &BTreeSet::from([1, 2, 4])));
+    }
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use plinth_runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::call_back::is_quorum;
 use super::wire::{VoteAnswer, VoteRequest};
 use super::{Member, Network, PreVoteRequest, Raft, ServerMetrics, TypeConfig, Voters};
 use crate::config::{ELECTION, LEADER_LEASE, QUORUM_PATIENCE, RAFT_CALL_LIMIT};
@@ -327,23 +328,9 @@ impl ElectionTimer {
     }
 }
 
-/// Returns whether `granted` has a majority of each set of voters. There are two sets while the membership changes.
-pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], granted: &BTreeSet<u64>) -> bool {
-    voter_sets.iter().all(|voters| 2 * voters.intersection(granted).count() > voters.len())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn joint_membership_needs_both_majorities() {
-        let sets = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 3, 4])];
-        assert!(is_quorum(&sets[..1], &BTreeSet::from([1, 2])));
-        assert!(!is_quorum(&sets, &BTreeSet::from([1, 2])));
-        assert!(!is_quorum(&sets, &BTreeSet::from([1, 4, 5])));
-        assert!(is_quorum(&sets, &BTreeSet::from([1, 2, 4])));
-    }
 
     #[tokio::test(start_paused = true)]
     async fn slow_write_of_a_leaders_message_is_not_silence() {
