@@ -29,6 +29,8 @@ const READERS_WAIT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(10);
 /// The assumed size of a storage's response before it arrives. A response holds at least one whole commit.
 const FETCH_BYTES: usize = 16 << 20;
+/// The bytes of events that are completed and encoded at a time, about.
+pub(super) const PIECE_BYTES: usize = 1 << 20;
 
 /// Changes in commit order.
 pub(super) struct Batch {
@@ -69,6 +71,16 @@ pub(super) fn size(change: &RowChange) -> usize {
     let values = change.row.iter().chain(&change.previous).map(|row| row.value.0.len());
     let keys = change.to.iter().chain([&change.key]).map(|key| key.0.len());
     size_of::<RowChange>() + values.chain(keys).sum::<usize>()
+}
+
+/// Returns the memory that is needed to send some changes, including one piece of their omitted values.
+pub(super) fn memory_to_send<'a>(changes: impl Iterator<Item = &'a RowChange>) -> usize {
+    let (mut present, mut omitted) = (0, 0);
+    for change in changes {
+        present += size(change);
+        omitted += change.omitted_bytes();
+    }
+    present + omitted.min(PIECE_BYTES)
 }
 
 pub(super) struct Buffers {

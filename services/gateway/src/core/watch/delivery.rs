@@ -7,9 +7,8 @@ use std::sync::Arc;
 use plinth_api::storage::RowChange;
 use plinth_types::{KeyRange, Version};
 
-use super::buffers::{Batch, size};
+use super::buffers::{Batch, memory_to_send, size};
 use super::index::RangeIndex;
-use super::previous::memory_to_send;
 
 /// The most runs that are recorded for one range.
 const RUNS: usize = 16;

@@ -14,13 +14,10 @@ use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
 use tokio::sync::Mutex;
 
-use super::buffers::{Batch, Buffers, size, wait_for_readers};
+use super::buffers::{Batch, Buffers, PIECE_BYTES, wait_for_readers};
 use super::delivery::Delivery;
 use super::feed::FETCH_TIMEOUT;
 use crate::errors::failed;
-
-/// The bytes of events that are completed and encoded at a time, about.
-const PIECE_BYTES: usize = 1 << 20;
 
 /// Returns the number of events in the next piece, given the sizes that they have with all their values.
 pub(crate) fn piece_length(sizes: impl Iterator<Item = usize>) -> usize {
@@ -31,16 +28,6 @@ pub(crate) fn piece_length(sizes: impl Iterator<Item = usize>) -> usize {
         !is_full
     });
     fitting.count()
-}
-
-/// Returns the memory that is needed to send some changes, including one piece of their omitted values.
-pub(super) fn memory_to_send<'a>(changes: impl Iterator<Item = &'a RowChange>) -> usize {
-    let (mut present, mut omitted) = (0, 0);
-    for change in changes {
-        present += size(change);
-        omitted += change.omitted_bytes();
-    }
-    present + omitted.min(PIECE_BYTES)
 }
 
 /// Adds the previous values that some changes of a watch omit.

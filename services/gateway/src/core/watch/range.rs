@@ -9,13 +9,13 @@ use plinth_service::Failure;
 use plinth_types::Version;
 use tokio::time::timeout;
 
+use super::buffers::memory_to_send;
 use super::contact::Contact;
 use super::delivery::{Delivery, Fragment};
 use super::feed::{Subscription, Update};
 use super::feeds::Feeds;
 use super::group::{GroupPermit, WatchGroup};
 use super::permit::WatchPermit;
-use super::previous::memory_to_send;
 use super::round::{Progress, Request, WITHIN, overloaded};
 use crate::errors::failed;
 
