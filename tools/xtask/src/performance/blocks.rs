@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
 
-use super::format::{factor, is_tie, label, mark, measured, origin, ratio, spread, table, whole};
+use super::format::{factor, is_tie, label, mark, measured, ratio, spread, table, whole};
 use super::results::{Case, Cost, Load, Results, Run, Throughput, Trial};
 use super::samples::Samples;
 use super::{commands, kubernetes, tenants};
@@ -46,7 +46,7 @@ pub(super) fn render(name: &str, results: &Results) -> anyhow::Result<String> {
         Some('|') => "\n\n",
         _ => "\n",
     };
-    Ok(format!("{text}{gap}{}", origin(run)))
+    Ok(format!("{text}{gap}{}", run.origin()))
 }
 
 /// Returns a table of the runs, with the parts that each has contributed.
@@ -172,9 +172,9 @@ fn short_rates(results: &Results) -> String {
     let last = [name, whole(kubernetes.clients), etcd, plinth, rate_ratio(kubernetes.ratio())];
 
     let headline = &results.headline.run;
-    let mut notes = origin(headline);
-    if origin(&kubernetes.run) != notes {
-        notes += &format!(" The last row is from another run. {}", origin(&kubernetes.run));
+    let mut notes = headline.origin();
+    if kubernetes.run.origin() != notes {
+        notes += &format!(" The last row is from another run. {}", kubernetes.run.origin());
     }
     if !(headline.build.is_release && kubernetes.run.build.is_release) {
         notes += " The executable is not the build of `make release`.";

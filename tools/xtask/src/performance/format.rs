@@ -1,7 +1,5 @@
 //! Numbers and tables as the manual writes them.
 
-use super::results::Run;
-
 /// The cell of a figure that was not measured.
 pub(super) const ABSENT: &str = "–";
 
@@ -53,31 +51,6 @@ pub(super) fn mark(is_valid: bool) -> &'static str {
 /// Capitalises Plinth's name in a label from the results file.
 pub(super) fn label(text: &str) -> String {
     text.replace("plinth", "Plinth")
-}
-
-/// Names the executable of a run. A build between two releases still reports the earlier one's number.
-pub(super) fn executable(run: &Run) -> String {
-    if run.build.is_release {
-        label(&run.build.version)
-    } else {
-        "a development build of Plinth".to_owned()
-    }
-}
-
-/// Says where a run kept its data.
-pub(super) fn medium(run: &Run) -> &'static str {
-    if run.machine.is_in_memory { "disks in memory" } else { "data on disk" }
-}
-
-/// Returns the sentence that dates a block's figures.
-pub(super) fn origin(run: &Run) -> String {
-    format!(
-        "Measured on {} with {}: {}, beside {}.",
-        run.machine.date,
-        medium(run),
-        executable(run),
-        run.etcd_version
-    )
 }
 
 /// Explains the notation of [`Samples`](super::samples::Samples).

@@ -2,9 +2,7 @@
 
 use anyhow::ensure;
 
-use super::format::{
-    ABSENT, executable, factor, mark, measured, medium, ratio, spread, table, whole,
-};
+use super::format::{ABSENT, factor, mark, measured, ratio, spread, table, whole};
 use super::results::{self, Kubernetes, Large, Measurement, Paces, Part, Results, Window};
 use super::samples::Samples;
 
@@ -167,10 +165,10 @@ pub(super) fn large(results: &Results) -> anyhow::Result<String> {
         whole(plinth.fixed_rate),
         etcd.run.etcd_version,
         etcd.run.machine.date,
-        medium(&etcd.run),
-        executable(&plinth.run),
+        etcd.run.medium(),
+        plinth.run.executable(),
         plinth.run.machine.date,
-        medium(&plinth.run),
+        plinth.run.medium(),
     ))
 }
 

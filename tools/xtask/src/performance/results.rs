@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::format::label;
 use super::samples::Samples;
 
 /// Fewer runs show no spread.
@@ -111,6 +112,33 @@ pub(super) struct Run {
     pub(super) etcd_version: String,
     pub(super) machine: Machine,
     pub(super) settings: Settings,
+}
+
+impl Run {
+    /// Names the executable. A build between two releases still reports the earlier one's number.
+    pub(super) fn executable(&self) -> String {
+        if self.build.is_release {
+            label(&self.build.version)
+        } else {
+            "a development build of Plinth".to_owned()
+        }
+    }
+
+    /// Says where the run kept its data.
+    pub(super) fn medium(&self) -> &'static str {
+        if self.machine.is_in_memory { "disks in memory" } else { "data on disk" }
+    }
+
+    /// Returns the sentence that dates a block's figures.
+    pub(super) fn origin(&self) -> String {
+        format!(
+            "Measured on {} with {}: {}, beside {}.",
+            self.machine.date,
+            self.medium(),
+            self.executable(),
+            self.etcd_version
+        )
+    }
 }
 
 #[derive(Deserialize)]
