@@ -1,13 +1,15 @@
 //! House tools.
 //!
 //! - `cargo xtask deps` checks that dependencies between the workspace's crates point the way that
-//!   ARCHITECTURE.md says, and that `make test` can reuse the build of `make up`.
+//!   ARCHITECTURE.md says, that no files of a crate import each other, and that `make test` can reuse
+//!   the build of `make up`.
 //! - `cargo xtask openapi` writes each service's OpenAPI document into `openapi/`;
 //!   `cargo xtask openapi --check` only compares.
 //! - `cargo xtask docs` writes the manual's tables of parameters, metrics, findings and flags, and the benchmark's figures;
 //!   `cargo xtask docs --check` only compares. Both read the flags from `plinth`, so build that first.
 //! - `cargo xtask tidy` checks the house rules that no compiler checks.
 
+mod cycles;
 mod failures;
 mod features;
 mod links;
@@ -18,11 +20,11 @@ mod targets;
 mod tidy;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use cargo_metadata::{DependencyKind, MetadataCommand};
+use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
 fn main() -> ExitCode {
     let task = std::env::args().nth(1).unwrap_or_default();
@@ -156,10 +158,26 @@ fn dependencies() -> anyhow::Result<()> {
             }
         }
     }
+    wrong.extend(import_cycles(&metadata)?);
     wrong.extend(features::check()?);
     anyhow::ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     println!("dependency directions: {} crates, as they should be", members.len());
     Ok(())
+}
+
+/// Returns a message for each import cycle in a library or program, except those below `tests/`.
+fn import_cycles(metadata: &Metadata) -> anyhow::Result<Vec<String>> {
+    let repository = metadata.workspace_root.as_std_path();
+    let read = |file: &Path| std::fs::read_to_string(repository.join(file));
+
+    let mut messages = Vec::new();
+    for target in metadata.packages.iter().flat_map(|package| &package.targets) {
+        let root = target.src_path.as_std_path().strip_prefix(repository)?;
+        if (target.is_lib() || target.is_bin()) && !root.starts_with("tests") {
+            messages.extend(cycles::check(root, &read)?);
+        }
+    }
+    Ok(messages)
 }
 
 /// Every service's document, as it stands in `openapi/`.
