@@ -1,66 +1,38 @@
 //! The command line.
 
-mod backup;
-mod bench;
-mod certs;
-mod check;
-mod configuration;
-mod confirmation;
-mod connection;
-mod drill;
-mod dump;
-mod durations;
+pub(crate) mod check;
 mod environment;
 mod etcd_hints;
-mod gateway_limits;
 mod help;
-mod init;
-mod keys;
-mod launch;
+pub(crate) mod init;
 mod leading_flags;
-mod leases;
 mod local_url;
-mod parsing;
-mod prefix;
-mod reports;
-mod shards;
-mod size;
-mod standby;
-mod users;
+pub(crate) mod parsing;
+pub(crate) mod prefix;
+pub(crate) mod reports;
+pub(crate) mod shards;
+pub(crate) mod standby;
 
 use clap::{Args, Parser, Subcommand};
 use plinth_types::NodeId;
 
-pub use backup::{AccessArgs, BackupAction, BackupArgs, FromArgs, JobArgs, RestoreArgs, WhichArgs};
-pub use bench::{BenchArgs, BenchTarget, FillOrder};
-pub use certs::{CertsAction, CertsArgs, ClientFileArgs, ClientsAction, SigningArgs};
-pub use check::CheckArgs;
-pub use configuration::{
-    ConfigAction, ConfigArgs, KeepArgs, MembersAction, MembersArgs, NodesAction, NodesArgs,
-    OrderArgs, RaiseArgs, SetArgs,
+use self::check::CheckArgs;
+use self::init::InitArgs;
+use self::reports::{DuArgs, EventsArgs, SlowArgs, TopArgs};
+use self::shards::ShardsArgs;
+use self::standby::{DemoteArgs, PromoteArgs};
+use crate::commands::bench::flags::BenchArgs;
+use crate::commands::certs::flags::CertsArgs;
+use crate::commands::drill::flags::DrillArgs;
+use crate::commands::import::flags::{ExportArgs, ImportArgs};
+use crate::commands::lock::flags::{LeaseArgs, LockArgs};
+use crate::commands::nodes::flags::{ConfigArgs, MembersArgs, NodesArgs};
+use crate::commands::users::flags::UsersArgs;
+use crate::flags::{
+    AddArgs, AskArgs, BackupArgs, ConfirmArgs, DeleteArgs, DevArgs, DownArgs, ForemanArgs,
+    GatewayArgs, GetArgs, HealthArgs, JaegerArgs, ListArgs, NodeArgs, PutArgs, RestoreArgs,
+    ServiceArgs, TransactionArgs, UpArgs, WatchArgs,
 };
-pub use confirmation::ConfirmArgs;
-pub use connection::{AskArgs, HealthArgs};
-pub use drill::{DrillAction, DrillArgs, FaultArgs, FreezeArgs, LocalClusterArgs};
-pub use dump::{EtcdSourceArgs, ExportArgs, ExportFormat, ImportArgs, ImportFormat};
-pub use gateway_limits::{EtcdOptionArgs, GatewayLimitArgs};
-pub use init::InitArgs;
-pub use keys::{
-    AddArgs, ConditionArgs, DeleteArgs, GetArgs, KeyArgs, ListArgs, PutArgs, TransactionArgs,
-    WatchArgs,
-};
-pub(crate) use launch::{ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, WORKER_PORTS};
-pub use launch::{
-    ClusterArgs, DevArgs, DownArgs, EtcdArgs, ForemanArgs, GatewayArgs, JaegerArgs, JoinArgs,
-    LogFormat, NodeArgs, PlaintextArg, ResourceArgs, ServiceArgs, StartArgs, StateReadsArg,
-    TelemetryArgs, UpArgs,
-};
-pub use leases::{LeaseAction, LeaseArgs, LockArgs};
-pub(crate) use parsing::{parse, parse_worker};
-pub use reports::{DuArgs, EventsArgs, LeaseListArgs, SlowArgs, TopArgs};
-pub use shards::{BoundaryArgs, ShardsAction, ShardsArgs};
-pub use standby::{DemoteArgs, PromoteArgs};
-pub use users::{AddIssuerArgs, GrantArgs, IssuerAction, LimitArgs, UserAction, UsersArgs};
 
 /// A strictly serializable, transactional key-value cluster.
 #[derive(Debug, Parser)]

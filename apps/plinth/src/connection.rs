@@ -2,7 +2,7 @@
 
 pub(crate) mod bucket;
 pub(crate) mod confirm;
-pub(crate) mod endpoints;
+mod endpoints;
 pub(crate) mod local;
 pub(crate) mod request;
 pub(crate) mod tls;

@@ -1,18 +1,12 @@
 //! Starts clusters, nodes and services, as processes or as tasks of one process.
 
-mod addresses;
-mod certificate_handover;
-pub(crate) mod dev;
-mod join;
-pub(crate) mod node;
-mod one_process;
-mod own_address;
-mod ports;
+pub(crate) mod addresses;
+pub(crate) mod certificate_handover;
+pub(crate) mod local_cluster;
+pub(crate) mod ports;
 mod privacy;
 pub(crate) mod process;
-mod resources;
-mod settings;
-mod temporary;
-pub(crate) mod trace_store;
-pub(crate) mod up;
+pub(crate) mod resources;
+pub(crate) mod settings;
+pub(crate) mod temporary;
 mod worker_logs;

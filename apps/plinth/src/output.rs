@@ -2,7 +2,11 @@
 //!
 //! Anything that may contain a key, a value or a reason is printed through this module, which escapes control characters.
 
+pub(crate) mod backups;
+pub(crate) mod cells;
 mod error;
+pub(crate) mod escapes;
+pub(crate) mod progress;
 mod standby;
 mod stream;
 

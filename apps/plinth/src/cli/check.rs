@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::connection::AskArgs;
+use crate::flags::AskArgs;
 
 /// The flags of `plinth check`.
 #[derive(Args, Clone, Debug)]

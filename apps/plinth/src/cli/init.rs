@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use plinth_node::cluster_file::CoordinatorEntry;
 use plinth_types::NodeId;
 
-use super::FromArgs;
+use crate::flags::FromArgs;
 
 /// The flags of `plinth init`.
 #[derive(Args, Clone, Debug)]

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 
 use clap::{Arg, Args as _, Command};
 
-use super::connection::AskArgs;
+use crate::flags::AskArgs;
 
 /// Returns the flags as the top-level help and the completions show them.
 pub(super) fn flags() -> Vec<Arg> {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use plinth_api::HEADER_SERVED_BY;
 use plinth_tls::PLAINTEXT_REFUSAL;
 
-use super::connection::GATEWAY;
 use crate::files::data_dir;
+use crate::flags::GATEWAY;
 use crate::output;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

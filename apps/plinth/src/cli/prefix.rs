@@ -11,7 +11,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
 
 /// Parses an optional prefix or lower bound, which must not be empty.
-pub(super) fn non_empty() -> impl TypedValueParser<Value = OsString> {
+pub(crate) fn non_empty() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|text| {
         if text.is_empty() { Err("it is empty; to select all keys, omit it") } else { Ok(text) }
     })

@@ -6,10 +6,9 @@ use clap::{Args, value_parser};
 use plinth_api::events::KINDS;
 use plinth_runtime::Runtime;
 
-use super::connection::AskArgs;
-use super::durations::{seconds, time};
-use super::keys::KeyArgs;
 use super::prefix::non_empty;
+use crate::flags::durations::{seconds, time};
+use crate::flags::{AskArgs, KeyArgs};
 
 /// The flags of `plinth slow`.
 #[derive(Args, Clone, Debug)]

@@ -5,8 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, Subcommand};
 use plinth_types::NodeId;
 
-use super::confirmation::ConfirmArgs;
-use super::connection::AskArgs;
+use crate::flags::{AskArgs, ConfirmArgs};
 
 /// The flags of `plinth shards`.
 #[derive(Args, Clone, Debug)]

@@ -5,9 +5,8 @@ use std::time::Duration;
 use clap::Args;
 use plinth_types::Version;
 
-use super::confirmation::ConfirmArgs;
-use super::connection::AskArgs;
-use super::durations::time_or_zero;
+use crate::flags::durations::time_or_zero;
+use crate::flags::{AskArgs, ConfirmArgs};
 
 /// The flags of `plinth promote`.
 #[derive(Args, Clone, Debug)]

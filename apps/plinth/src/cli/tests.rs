@@ -5,6 +5,8 @@ use clap::CommandFactory as _;
 use plinth_types::ServiceKind;
 
 use super::*;
+use crate::commands::drill::flags::DrillAction;
+use crate::commands::nodes::flags::ConfigAction;
 
 #[test]
 fn the_command_line_is_consistent() {

@@ -21,7 +21,7 @@ use plinth_system_config::{Parameters, WORKERS_PER_NODE};
 use plinth_types::{Key, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::{AccessArgs, FromArgs};
+use crate::flags::{AccessArgs, FromArgs};
 use crate::output::size;
 
 /// Returns a location that also works in a gateway, which has another directory and environment.

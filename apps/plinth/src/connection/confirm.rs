@@ -10,7 +10,7 @@ use rustix::process::{getpid, getppid, getsid};
 use rustix::termios::tcgetpgrp;
 
 use super::request::{ANSWER, Refused, request};
-use crate::cli::{AskArgs, ConfirmArgs};
+use crate::flags::{AskArgs, ConfirmArgs};
 use crate::output::{FAILURE, Stream, note, stderr};
 
 /// Asks whoever has typed the command. A script proceeds.

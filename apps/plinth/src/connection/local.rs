@@ -9,8 +9,8 @@ use plinth_node::cluster_file::ClusterFile;
 use plinth_types::ClusterId;
 
 use super::request::{Refused, Sent, exchange};
-use crate::cli::AskArgs;
 use crate::files::data_dir::{authority, file_path, is_free, pid_path, token_path};
+use crate::flags::AskArgs;
 use crate::output::ErrorKind;
 
 /// How long the coordinators may take to list the processes.

@@ -1,6 +1,6 @@
 //! How the commands ask a cluster: with JSON, at the first of the named services that answers.
 
-mod download;
+pub(crate) mod download;
 mod events;
 mod pool;
 mod refused;
@@ -18,15 +18,14 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
+pub(crate) use self::download::download;
+pub(crate) use self::events::{EventSource, Streamed};
+pub(crate) use self::pool::GatewayPool;
+use self::refused::{CHECK_FIRST, Silence};
+pub(crate) use self::refused::{Refused, failed};
 use super::{tls, token};
-use crate::cli::AskArgs;
+use crate::flags::AskArgs;
 use crate::output::{FAILURE, USAGE};
-
-pub(crate) use download::download;
-pub(crate) use events::{EventSource, Streamed};
-pub(crate) use pool::GatewayPool;
-use refused::{CHECK_FIRST, Silence};
-pub(crate) use refused::{Refused, failed};
 
 /// How long an answer may take.
 pub(crate) const ANSWER: Duration = Duration::from_secs(10);

@@ -10,8 +10,8 @@ use plinth_node::cluster_file::ClusterFile;
 use plinth_runtime::read_user_text;
 use reqwest::blocking::Client;
 
-use crate::cli::AskArgs;
 use crate::files::data_dir::{self, file_path, token_path};
+use crate::flags::AskArgs;
 
 /// The last non-empty token that was read from each file.
 static LAST_TOKENS: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());

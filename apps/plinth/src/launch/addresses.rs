@@ -7,7 +7,7 @@ use plinth_node::addresses::is_public;
 use plinth_node::errors::is_temporary;
 
 use super::temporary::Temporary;
-use crate::cli::ClusterArgs;
+use crate::flags::ClusterArgs;
 
 /// Refuses to listen where others can reach it without a secret.
 pub(crate) fn check_bind(
@@ -36,7 +36,7 @@ pub(crate) fn check_bind(
 }
 
 /// Refuses to listen in plaintext where other machines can connect, unless the operator has asked for that.
-pub(super) fn check_encrypted<'a>(
+pub(crate) fn check_encrypted<'a>(
     args: &ClusterArgs,
     binds: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
 ) -> anyhow::Result<()> {

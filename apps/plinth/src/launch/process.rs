@@ -21,7 +21,7 @@ use super::resources::Resources;
 use super::temporary::refuse_start;
 use super::worker_logs::Forwarding;
 use super::{privacy, settings};
-use crate::cli::{EtcdArgs, GatewayArgs, LogFormat, ServiceArgs, TelemetryArgs};
+use crate::flags::{EtcdArgs, GatewayArgs, LogFormat, ServiceArgs, TelemetryArgs};
 use crate::output::{failure, usage, with_sources};
 use crate::signals::stop_on_signals;
 
@@ -40,11 +40,11 @@ const FLUSH: Duration = Duration::from_millis(300);
 const DRAIN_LOG: Duration = Duration::from_secs(1);
 
 /// How long an ending process waits for its threads to close their stores.
-pub(super) const CLOSE_STORES: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_STORES: Duration = Duration::from_secs(1);
 
 /// Exits without running the destructors of static objects. A store that did not close in time is still in use, and
 /// RocksDB would then abort the process. The store recovers at the next start, as after `kill -9`.
-pub(super) fn exit_with_open_stores(status: u8) -> ! {
+pub(crate) fn exit_with_open_stores(status: u8) -> ! {
     // A closed output has nobody to read it.
     let _ = std::io::Write::flush(&mut std::io::stdout());
     #[cfg(plinth_instrumented)]
@@ -81,7 +81,7 @@ pub(crate) fn real_world(disk: MakeDisk, resources: Resources) -> World {
 }
 
 /// Bytes of stack of a thread that runs services: their futures are large where they are not optimised.
-pub(super) const STACK: usize = 8 << 20;
+pub(crate) const STACK: usize = 8 << 20;
 
 /// On how many threads services run.
 #[derive(Clone, Copy, Debug)]
@@ -148,7 +148,7 @@ where
 }
 
 /// Runs a service whose flags have been checked as this process. A termination signal sets `stop`.
-pub(super) fn run_service<F: Future<Output = Exit>>(
+pub(crate) fn run_service<F: Future<Output = Exit>>(
     disk: MakeDisk,
     service: &ServiceRef,
     cluster: Option<ClusterId>,

@@ -4,7 +4,7 @@ use std::num::NonZero;
 
 use plinth_node::limits::Tuning;
 
-use crate::cli::ResourceArgs;
+use crate::flags::ResourceArgs;
 
 const MIB: usize = 1 << 20;
 /// The processes themselves, the resolver's conflict history, and the storage's recent changes for watches.

@@ -16,14 +16,14 @@ use tokio::sync::watch;
 
 use super::addresses::{check_bind, check_encrypted};
 use super::{certificate_handover, privacy};
-use crate::cli::{ANYWHERE, ClusterArgs, EtcdArgs, ServiceArgs};
 use crate::files::certificates;
+use crate::flags::{ANYWHERE, ClusterArgs, EtcdArgs, ServiceArgs};
 
 /// A launch from flags, checked as far as it can be without doing anything.
 ///
 /// # Errors
 /// What is wrong with the flags or the files they name, and what to do.
-pub(super) fn launch(
+pub(crate) fn launch(
     kind: ServiceKind,
     args: &ServiceArgs,
     etcd: &EtcdArgs,
@@ -82,7 +82,7 @@ pub(super) fn launch(
 }
 
 /// Returns the settings of etcd's port, or `None` if the flags leave it off.
-pub(super) fn etcd_launch(
+pub(crate) fn etcd_launch(
     args: &EtcdArgs,
     cluster: &ClusterArgs,
     tls: Option<&Tls>,
@@ -120,7 +120,7 @@ pub(super) fn etcd_launch(
 }
 
 /// Returns the service that flags name.
-pub(super) fn service_of(kind: ServiceKind, args: &ServiceArgs) -> anyhow::Result<ServiceRef> {
+pub(crate) fn service_of(kind: ServiceKind, args: &ServiceArgs) -> anyhow::Result<ServiceRef> {
     let name = args.name.unwrap_or(ServiceName::new(kind, args.number));
     ensure!(
         name.kind == kind,
@@ -131,7 +131,7 @@ pub(super) fn service_of(kind: ServiceKind, args: &ServiceArgs) -> anyhow::Resul
 }
 
 /// Reads the certificate that flags name.
-pub(super) fn read_tls(service: &ServiceRef, args: &ClusterArgs) -> anyhow::Result<Option<Tls>> {
+pub(crate) fn read_tls(service: &ServiceRef, args: &ClusterArgs) -> anyhow::Result<Option<Tls>> {
     let tls = args.tls_dir.as_deref().map(|directory| {
         let directory = certificates::of_node(directory, Some(&service.node));
         // Users and operators reach gateways and coordinators, and authenticate with tokens.
@@ -147,13 +147,13 @@ pub(super) fn read_tls(service: &ServiceRef, args: &ClusterArgs) -> anyhow::Resu
 }
 
 /// Reads the secrets that flags name.
-pub(super) fn read_secrets(args: &ClusterArgs) -> anyhow::Result<Secrets> {
+pub(crate) fn read_secrets(args: &ClusterArgs) -> anyhow::Result<Secrets> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(Secret::from_file).transpose();
     Ok(Secrets { cluster: read(&args.secret_file)?, administrator: read(&args.admin_token_file)? })
 }
 
 /// Refuses to found a cluster that asks for credentials without a secret, because any caller could pass for a service.
-pub(super) fn check_protectable(looks_closed: bool, secrets: &Secrets) -> anyhow::Result<()> {
+pub(crate) fn check_protectable(looks_closed: bool, secrets: &Secrets) -> anyhow::Result<()> {
     ensure!(
         !looks_closed || secrets.cluster.is_some(),
         "credentials would protect nothing without a secret: add --secret-file and --admin-token-file"
@@ -162,7 +162,7 @@ pub(super) fn check_protectable(looks_closed: bool, secrets: &Secrets) -> anyhow
 }
 
 /// Refuses a directory that is none, or that can't be written or made.
-pub(super) fn check_directory(directory: &Path) -> anyhow::Result<()> {
+pub(crate) fn check_directory(directory: &Path) -> anyhow::Result<()> {
     let existing = directory.ancestors().find(|path| path.exists());
     // A relative path whose first part is missing would be made here.
     let existing = existing.filter(|path| !path.as_os_str().is_empty()).unwrap_or(Path::new("."));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use plinth_types::{NodeId, ServiceKind, ServiceName};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::LogFormat;
+use crate::flags::LogFormat;
 
 const POSITIONS: &str = "forwarded-logs.json";
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -6,7 +6,7 @@ use reqwest::blocking::Response;
 use serde_json::Value;
 
 use super::{Asked, Refused, Sent, refusal, unreachable, with_token};
-use crate::cli::AskArgs;
+use crate::flags::AskArgs;
 use crate::output::USAGE;
 
 /// The longest wait for the next bytes. A gateway may read gigabytes before it sends the first.

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::time::Duration;
 
 use super::{Asked, Refused, refusal, unreachable, with_token};
-use crate::cli::AskArgs;
+use crate::flags::AskArgs;
 use crate::output::USAGE;
 
 /// A stream that is silent for longer has ended, because a gateway sends something at least every 10 s.

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{Answer, Asked, PAUSE, Refused, Sent, Silence};
-use crate::cli::AskArgs;
+use crate::flags::AskArgs;
 
 /// Longer than a gateway's own deadline plus its delays under overload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,0 +1,224 @@
+//! Reads the keys, leases and users of a running etcd.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use plinth_etcd::{
+    AuthRolesResponse, AuthUsersResponse, AuthenticateRequest, AuthenticateResponse, KeyValue,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    RangeRequest, RangeResponse,
+};
+use plinth_etcd_snapshot::{Accounts, accounts_of};
+use plinth_grpc::CallError;
+use prost::Message;
+
+use super::channel::Channel;
+use crate::commands::import::flags::EtcdSourceArgs;
+use crate::connection::request::Refused;
+use crate::output::{FAILURE, USAGE};
+
+/// etcd limits a page only by its number of keys, which is therefore chosen from the sizes in the previous page.
+const PAGE_BYTES: usize = 8 << 20;
+const FIRST_PAGE_KEYS: usize = 16;
+const PAGE_KEYS: usize = 500;
+/// A call is retried for about as long as etcd needs to elect a leader or to restart.
+const RETRIES: u32 = 10;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+const PERMISSION_DENIED: u32 = 7;
+const UNIMPLEMENTED: u32 = 12;
+const UNAVAILABLE: u32 = 14;
+const UNAUTHENTICATED: u32 = 16;
+
+/// The keys with a prefix in an etcd, and all its leases.
+pub(super) struct Client {
+    channel: Channel,
+    url: String,
+    login: Option<AuthenticateRequest>,
+    token: Option<String>,
+    /// False until a call has succeeded. A wrong address fails at once instead of being retried.
+    has_connected: bool,
+    keys: RangeRequest,
+}
+
+impl Client {
+    pub(super) fn new(args: &EtcdSourceArgs, prefix: &[u8]) -> Result<Client, Refused> {
+        let url = args.from_etcd.clone().unwrap_or_default();
+        let usage = |error: anyhow::Error| Refused::new(USAGE, format!("{error:#}"));
+        let channel = Channel::new(&url, args).map_err(usage)?;
+        let login = login(args).map_err(usage)?;
+        Ok(Client { channel, url, login, token: None, has_connected: false, keys: range(prefix) })
+    }
+
+    /// Returns etcd's latest revision.
+    pub(super) fn revision(&mut self) -> Result<i64, Refused> {
+        let key = self.keys.key.clone();
+        let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+        let response: RangeResponse = self.call("/etcdserverpb.KV/Range", &request)?;
+        Ok(response.header.map_or(0, |header| header.revision))
+    }
+
+    /// Passes each key at a revision to `visit`, in order, with the percentage of keys that precede its page.
+    pub(super) fn scan(
+        &mut self,
+        revision: i64,
+        with_values: bool,
+        mut visit: impl FnMut(KeyValue, u64) -> Result<(), Refused>,
+    ) -> Result<(), Refused> {
+        let mut request = RangeRequest { revision, keys_only: !with_values, ..self.keys.clone() };
+        let (mut limit, mut visited) = (FIRST_PAGE_KEYS, 0);
+        loop {
+            request.limit = limit as i64;
+            let page: RangeResponse = self.call("/etcdserverpb.KV/Range", &request)?;
+            let Some(last) = page.kvs.last() else { return Ok(()) };
+            request.key = [&last.key[..], b"\0"].concat().into();
+            limit = (PAGE_BYTES * page.kvs.len() / page.encoded_len()).clamp(1, PAGE_KEYS);
+            let percent = visited * 100 / (visited + page.count.unsigned_abs()).max(1);
+            visited += page.kvs.len() as u64;
+            page.kvs.into_iter().try_for_each(|pair| visit(pair, percent))?;
+            if !page.more {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the ids of the leases that exist now, or none if the caller may not read the keys of all leases. The scan
+    /// then still finds the leases of the imported keys.
+    pub(super) fn lease_ids(&mut self) -> Result<Vec<i64>, Refused> {
+        self.retry(|channel, token| {
+            let method = "/etcdserverpb.Lease/LeaseLeases";
+            match channel.call::<LeaseLeasesResponse>(method, token, &LeaseLeasesRequest::default())
+            {
+                Err(CallError::Status { code: PERMISSION_DENIED, .. }) => Ok(Vec::new()),
+                response => Ok(response?.leases.iter().map(|lease| lease.id).collect()),
+            }
+        })
+    }
+
+    /// Returns a lease's times. Its `ttl` is −1 if it has ended.
+    pub(super) fn lease(&mut self, id: i64) -> Result<LeaseTimeToLiveResponse, Refused> {
+        self.call(
+            "/etcdserverpb.Lease/LeaseTimeToLive",
+            &LeaseTimeToLiveRequest { id, keys: false },
+        )
+    }
+
+    /// Returns the users and roles, or `None` without the role `root`. Only a snapshot has the hashes of their passwords.
+    pub(super) fn accounts(&mut self) -> Result<Option<Accounts>, Refused> {
+        match self.has_accounts()? {
+            None => return Ok(None),
+            Some(false) => return Ok(Some(Accounts::default())),
+            Some(true) => {}
+        }
+
+        let saved = self.retry(|channel, token| channel.snapshot(token))?;
+        saved.and_then(accounts_of).map(Some).map_err(|error| {
+            let directory = std::env::temp_dir();
+            let message =
+                format!("cannot use a snapshot of etcd in {}: {error}", directory.display());
+            Refused::new(FAILURE, message)
+        })
+    }
+
+    /// Returns `None` if the caller may not list the users.
+    fn has_accounts(&mut self) -> Result<Option<bool>, Refused> {
+        self.retry(|channel, token| {
+            let users = match channel.call::<AuthUsersResponse>(
+                "/etcdserverpb.Auth/UserList",
+                token,
+                &(),
+            ) {
+                // A server that implements only a part of etcd's API may have no users at all.
+                Err(CallError::Status { code: UNIMPLEMENTED, .. }) => return Ok(Some(false)),
+                Err(CallError::Status { code: PERMISSION_DENIED, .. }) => return Ok(None),
+                response => response?.users,
+            };
+            let roles =
+                channel.call::<AuthRolesResponse>("/etcdserverpb.Auth/RoleList", token, &())?.roles;
+            Ok(Some(!users.is_empty() || !roles.is_empty()))
+        })
+    }
+
+    /// Sends a read, which is safe to repeat.
+    fn call<Response: Message + Default>(
+        &mut self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<Response, Refused> {
+        self.retry(|channel, token| channel.call(method, token, request))
+    }
+
+    /// Repeats an attempt through elections, restarts and the expiry of its token.
+    fn retry<T>(
+        &mut self,
+        attempt: impl Fn(&mut Channel, Option<&str>) -> Result<T, CallError>,
+    ) -> Result<T, Refused> {
+        let mut retries = 0;
+        loop {
+            let result = self.authenticate();
+            match result.and_then(|()| attempt(&mut self.channel, self.token.as_deref())) {
+                Ok(response) => {
+                    self.has_connected = true;
+                    return Ok(response);
+                }
+                Err(error) if !self.has_connected || retries == RETRIES => {
+                    return Err(self.describe(&error));
+                }
+                // The token has expired, or etcd has restarted.
+                Err(CallError::Status { code: UNAUTHENTICATED, .. }) => self.token = None,
+                Err(CallError::Transport(_) | CallError::Status { code: UNAVAILABLE, .. }) => {
+                    std::thread::park_timeout(RETRY_PAUSE);
+                }
+                Err(error) => return Err(self.describe(&error)),
+            }
+            retries += 1;
+        }
+    }
+
+    fn authenticate(&mut self) -> Result<(), CallError> {
+        if let (Some(login), None) = (&self.login, &self.token) {
+            let response: AuthenticateResponse =
+                self.channel.call("/etcdserverpb.Auth/Authenticate", None, login)?;
+            self.token = Some(response.token);
+        }
+        Ok(())
+    }
+
+    fn describe(&self, error: &CallError) -> Refused {
+        let hint = match error {
+            CallError::Transport(_) if !self.has_connected => {
+                "\nhint: check the URL and its scheme, --etcd-cacert, --etcd-cert and --etcd-key"
+            }
+            CallError::Status { message, .. } if message.contains("has been compacted") => {
+                "\nhint: stop whatever compacts etcd, such as kube-apiserver, during the import"
+            }
+            CallError::Status { message, .. }
+                if message.contains("user name is empty") || message.contains("permission") =>
+            {
+                "\nhint: name a user with the role root in --etcd-user and --etcd-password-file"
+            }
+            CallError::Status { .. } | CallError::Transport(_) => "",
+        };
+        Refused::new(FAILURE, format!("cannot read etcd at {}: {error}{hint}", self.url))
+    }
+}
+
+fn login(args: &EtcdSourceArgs) -> anyhow::Result<Option<AuthenticateRequest>> {
+    let (Some(name), Some(file)) = (&args.etcd_user, &args.etcd_password_file) else {
+        return Ok(None);
+    };
+    let text = plinth_runtime::read_user_text(file)
+        .with_context(|| format!("cannot read {}", file.display()))?;
+    let password = text.trim_end_matches('\n').to_owned();
+    Ok(Some(AuthenticateRequest { name: name.clone(), password }))
+}
+
+/// Returns the request for all keys with a prefix. A zero byte stands for the first key, and for the absence of an end.
+fn range(prefix: &[u8]) -> RangeRequest {
+    let zero = || Bytes::from_static(b"\0");
+    let key = if prefix.is_empty() { zero() } else { Bytes::copy_from_slice(prefix) };
+    let last = prefix.iter().rposition(|byte| *byte != 0xff);
+    let range_end = last.map_or_else(zero, |at| [&prefix[..at], &[prefix[at] + 1]].concat().into());
+    RangeRequest { key, range_end, ..RangeRequest::default() }
+}

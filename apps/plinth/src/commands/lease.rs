@@ -1,0 +1,250 @@
+//! `plinth lease`, and the requests for leases that `plinth lock` shares.
+
+mod list;
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::ErrorCode;
+use plinth_api::gateway::ReadVersionAnswer;
+use plinth_api::leases::{LeaseAnswer, LeaseId, LeaseStatus, Ttl};
+use plinth_types::Version;
+use reqwest::Method;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::lock::flags::{LeaseAction, LeaseArgs};
+use crate::connection::confirm::confirm;
+use crate::connection::request::{Refused, Sent, exchange, insist};
+use crate::flags::AskArgs;
+use crate::output;
+use crate::output::escapes::escape;
+use crate::shared::stop::Stop;
+use crate::shared::transaction::new_name;
+
+/// The pause after a renewal that failed.
+const RETRY: Duration = Duration::from_millis(200);
+/// The longest time between two renewals, and that one of them may take.
+const LONGEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Carries out an operation on a lease, and prints its result.
+pub(crate) fn lease(args: &LeaseArgs) -> Result<(), Stop> {
+    let (ask, mut stdout) = (&args.ask, output::stdout());
+    match args.action {
+        LeaseAction::Grant { ttl } => {
+            let granted = grant(ask, ttl)?;
+            let text =
+                if ask.json { json!(granted).to_string() } else { granted.lease.to_string() };
+            writeln!(stdout, "{text}")?;
+        }
+        LeaseAction::Renew { lease, keep_alive } => {
+            let sent_at = Instant::now();
+            let renewed = renew(ask, lease)?;
+            if ask.json {
+                writeln!(stdout, "{}", json!(renewed))?;
+            }
+            if keep_alive {
+                return Err(keep_renewing(Renewer::new(ask, &renewed, sent_at)).into());
+            }
+        }
+        LeaseAction::Revoke { lease, confirm: flags } => {
+            confirm(ask, flags, || loss_by_revocation(ask, lease))?;
+            match insist(ask, &path_of(lease), &Sent::Idempotent(Method::DELETE)) {
+                // The attempt whose response was lost has ended the lease.
+                Err(refused) if refused.is(ErrorCode::NotFound) && refused.follows_unknown => {}
+                result => drop(result?),
+            }
+            if !ask.json {
+                output::note!("plinth: revoked lease {lease}, and deleted its keys");
+            }
+        }
+        LeaseAction::List(ref flags) => list::list(ask, flags)?,
+        LeaseAction::Show { lease } => {
+            let status = status(ask, lease)?;
+            if ask.json {
+                writeln!(stdout, "{}", json!(status))?;
+                return Ok(());
+            }
+            writeln!(stdout, "ttl\t{}\nrenewed\t{}", status.ttl, status.renewed)?;
+            for key in &status.keys {
+                writeln!(stdout, "key\t{}", escape(key.as_bytes()))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn path_of(lease: LeaseId) -> String {
+    format!("/v1/leases/{lease}")
+}
+
+pub(super) fn grant(ask: &AskArgs, ttl: Ttl) -> Result<LeaseAnswer, Refused> {
+    let sent = Sent::Keyed { key: &new_name(), body: &json!({ "ttl": ttl }) };
+    insist(ask, "/v1/leases", &sent)?.read()
+}
+
+pub(super) fn renew(ask: &AskArgs, lease: LeaseId) -> Result<LeaseAnswer, Refused> {
+    insist(ask, &path_of(lease), &Sent::Idempotent(Method::PUT))?.read()
+}
+
+/// Makes one brief attempt to revoke a lease. If that fails, the lease expires by itself.
+pub(super) fn discard(ask: &AskArgs, lease: LeaseId) {
+    let sent = Sent::Idempotent(Method::DELETE);
+    let _ = exchange(ask, &path_of(lease), &sent, Duration::from_secs(2));
+}
+
+/// Reads a lease with all of its keys, as they were at one version.
+fn status(ask: &AskArgs, lease: LeaseId) -> Result<LeaseStatus, Refused> {
+    let first: LeaseStatus = insist(ask, &path_of(lease), &Sent::Nothing)?.read()?;
+    if !first.more {
+        return Ok(first);
+    }
+
+    // A page does not name its version, so the first one is read again.
+    let latest: ReadVersionAnswer = insist(ask, "/v1/read_version", &Sent::Nothing)?.read()?;
+    all_pages(ask, lease, Some(latest.version)).map_err(|refused| {
+        if !refused.is(ErrorCode::HistoryGone) {
+            return refused;
+        }
+        refused.reworded(format!(
+            "cannot list the keys of lease {lease} at one version, because that version expired \
+             before the last page; try again, or list the keys by their prefix with `plinth list`"
+        ))
+    })
+}
+
+/// Reads a lease with all pages of its keys. Without `at`, each page has its own version.
+fn all_pages(ask: &AskArgs, lease: LeaseId, at: Option<Version>) -> Result<LeaseStatus, Refused> {
+    let at = at.map(|version| format!("at={version}&")).unwrap_or_default();
+    let first = format!("{}?{at}", path_of(lease));
+
+    let mut status: LeaseStatus =
+        insist(ask, first.trim_end_matches(['?', '&']), &Sent::Nothing)?.read()?;
+    while let Some(last) = status.keys.last().filter(|_| status.more) {
+        let after = percent_encode(last.as_bytes(), NON_ALPHANUMERIC);
+        let path = format!("{first}after={after}");
+        let page: LeaseStatus = insist(ask, &path, &Sent::Nothing)?.read()?;
+        status.keys.extend(page.keys);
+        status.more = page.more;
+    }
+    Ok(status)
+}
+
+fn loss_by_revocation(ask: &AskArgs, lease: LeaseId) -> Result<Option<String>, Refused> {
+    // The keys can change until the revocation anyway, and an expired version must not prevent it.
+    Ok(match all_pages(ask, lease, None)?.keys.as_slice() {
+        [] => None,
+        [key] => Some(format!("delete the key '{}'", escape(key.as_bytes()))),
+        keys => Some(format!("delete the {} keys of lease {lease}", keys.len())),
+    })
+}
+
+/// Renews through any outage, because the cluster extends leases by its duration. Returns the refusal that ends it.
+fn keep_renewing(mut renewer: Renewer) -> Refused {
+    loop {
+        match renewer.renew_when_due() {
+            Err(refused) if !refused.may_pass() => return refused,
+            _ => {}
+        }
+    }
+}
+
+/// Renews one lease periodically, and stays with a gateway until that fails.
+pub(super) struct Renewer {
+    /// One entry for each address of `--url`, the current one first.
+    gateways: Vec<AskArgs>,
+    lease: LeaseId,
+    interval: Duration,
+    /// The time limit of a request, short enough to leave a frozen gateway before the lease expires.
+    pub(super) limit: Duration,
+    due: Instant,
+}
+
+impl Renewer {
+    /// `sent_at` is when the request that returned `lease` was sent.
+    pub(super) fn new(ask: &AskArgs, lease: &LeaseAnswer, sent_at: Instant) -> Renewer {
+        let ttl = Duration::from_secs(lease.ttl.seconds());
+        let gateway = |url: &str| AskArgs { url: url.to_owned(), ..ask.clone() };
+        let interval = LONGEST_INTERVAL.min(ttl / 3);
+        Renewer {
+            gateways: ask.url.split(',').map(gateway).collect(),
+            lease: lease.lease,
+            interval,
+            limit: (ttl / 5).clamp(Duration::from_millis(500), LONGEST_INTERVAL),
+            due: sent_at + interval,
+        }
+    }
+
+    pub(super) fn gateway(&self) -> &AskArgs {
+        &self.gateways[0]
+    }
+
+    /// Waits until a renewal is due and makes one attempt. Returns when it was sent: the lease lasts at least its TTL
+    /// from then on.
+    pub(super) fn renew_when_due(&mut self) -> Result<Instant, Refused> {
+        while Instant::now() < self.due {
+            std::thread::park_timeout(self.due.saturating_duration_since(Instant::now()));
+        }
+        let (sent_at, sent) = (Instant::now(), Sent::Idempotent(Method::PUT));
+        let result = exchange(self.gateway(), &path_of(self.lease), &sent, self.limit);
+        if result.is_ok() {
+            self.due = sent_at + self.interval;
+        } else {
+            self.due = sent_at + RETRY;
+            self.gateways.rotate_left(1);
+        }
+        result.map(|_| sent_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader};
+    use std::net::TcpListener;
+
+    use plinth_types::Key;
+    use serde_json::Value;
+
+    use super::*;
+
+    const LEASE: LeaseId = LeaseId(1);
+
+    /// Starts a gateway whose lease has the keys `a` and `b` at version 7, in a page each. Before
+    /// the second page is read, one transaction replaces both by `c`.
+    fn changing_lease(keeps_version: bool) -> AskArgs {
+        let page = |key: &str, more: bool| -> Value {
+            json!({"lease": LEASE, "ttl": "10s", "renewed": "5", "keys": [key], "more": more})
+        };
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = listener.local_addr().unwrap().to_string();
+
+        std::thread::spawn(move || {
+            for mut connection in listener.incoming().flatten() {
+                let lines = BufReader::new(&connection).lines().map_while(Result::ok);
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let (code, body) = match &head[0] {
+                    line if line.contains("/v1/read_version") => (200, json!({"version": "7"})),
+                    line if !line.contains("after=a") => (200, page("a", true)),
+                    line if !line.contains("at=7") => (200, page("c", false)),
+                    _ if keeps_version => (200, page("b", false)),
+                    _ => (410, json!({"code": "history_gone"})),
+                };
+
+                let body = body.to_string();
+                let head = format!("HTTP/1.1 {code} x\r\ncontent-length: {}\r\n", body.len());
+                write!(connection, "{head}connection: close\r\n\r\n{body}").unwrap();
+            }
+        });
+        AskArgs { url, ..AskArgs::default() }
+    }
+
+    #[test]
+    fn a_lease_is_shown_at_one_version_or_not_at_all() {
+        let shown = status(&changing_lease(true), LEASE).unwrap();
+        assert_eq!(shown.keys, [Key::from("a"), Key::from("b")]);
+
+        let refused = status(&changing_lease(false), LEASE).unwrap_err();
+        assert!(refused.message.contains("at one version"), "{}", refused.message);
+    }
+}

@@ -1,0 +1,35 @@
+//! What shells and `man` are told of the command line.
+
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+
+use clap::CommandFactory as _;
+
+use crate::cli::{Cli, CompletionsArgs};
+use crate::shared::stop::end;
+
+/// Prints the completions for a shell.
+pub(crate) fn completions(args: &CompletionsArgs) -> ExitCode {
+    let mut script = Vec::new();
+    clap_complete::generate(args.shell, &mut Cli::command(), "plinth", &mut script);
+    end(io::stdout().write_all(&script).map_err(Into::into))
+}
+
+/// Prints the manual page: the command, then each of its subcommands with its flags.
+pub(crate) fn page() -> ExitCode {
+    end(render().and_then(|page| io::stdout().write_all(&page)).map_err(Into::into))
+}
+
+fn render() -> io::Result<Vec<u8>> {
+    let mut command = Cli::command();
+    command.build();
+    let mut page = Vec::new();
+    clap_mangen::Man::new(command.clone()).render(&mut page)?;
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        writeln!(page, ".SH \"PLINTH {}\"", subcommand.get_name().to_uppercase())?;
+        let manual = clap_mangen::Man::new(subcommand.clone());
+        manual.render_description_section(&mut page)?;
+        manual.render_options_section(&mut page)?;
+    }
+    Ok(page)
+}

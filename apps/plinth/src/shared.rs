@@ -1,0 +1,11 @@
+//! The requests, arguments and errors that several commands share.
+
+pub(crate) mod arguments;
+pub(crate) mod change;
+pub(crate) mod conditions;
+pub(crate) mod document;
+pub(crate) mod input_file;
+pub(crate) mod keys;
+pub(crate) mod reports;
+pub(crate) mod stop;
+pub(crate) mod transaction;
