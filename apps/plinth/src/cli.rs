@@ -1,38 +1,55 @@
 //! The command line.
 
-pub(crate) mod check;
 mod environment;
 mod etcd_hints;
 mod help;
-pub(crate) mod init;
 mod leading_flags;
 mod local_url;
 pub(crate) mod parsing;
-pub(crate) mod prefix;
-pub(crate) mod reports;
-pub(crate) mod shards;
-pub(crate) mod standby;
+mod prefix;
 
-use clap::{Args, Parser, Subcommand};
-use plinth_types::NodeId;
+use clap::{Parser, Subcommand};
 
-use self::check::CheckArgs;
-use self::init::InitArgs;
-use self::reports::{DuArgs, EventsArgs, SlowArgs, TopArgs};
-use self::shards::ShardsArgs;
-use self::standby::{DemoteArgs, PromoteArgs};
+use crate::commands::add::AddArgs;
+use crate::commands::backup::BackupArgs;
 use crate::commands::bench::flags::BenchArgs;
 use crate::commands::certs::flags::CertsArgs;
+use crate::commands::check::CheckArgs;
+use crate::commands::config::flags::ConfigArgs;
+use crate::commands::delete::DeleteArgs;
+use crate::commands::demote::DemoteArgs;
+use crate::commands::dev::DevArgs;
+use crate::commands::down::DownArgs;
 use crate::commands::drill::flags::DrillArgs;
-use crate::commands::import::flags::{ExportArgs, ImportArgs};
-use crate::commands::lock::flags::{LeaseArgs, LockArgs};
-use crate::commands::nodes::flags::{ConfigArgs, MembersArgs, NodesArgs};
+use crate::commands::du::DuArgs;
+use crate::commands::events::EventsArgs;
+use crate::commands::export::flags::ExportArgs;
+use crate::commands::get::GetArgs;
+use crate::commands::health::HealthArgs;
+use crate::commands::import::flags::ImportArgs;
+use crate::commands::init::InitArgs;
+use crate::commands::jaeger::JaegerArgs;
+use crate::commands::lease::flags::LeaseArgs;
+use crate::commands::list::ListArgs;
+use crate::commands::lock::flags::LockArgs;
+use crate::commands::man::CompletionsArgs;
+use crate::commands::members::MembersArgs;
+use crate::commands::node::flags::{ForemanArgs, NodeArgs};
+use crate::commands::nodes::flags::NodesArgs;
+use crate::commands::promote::PromoteArgs;
+use crate::commands::put::PutArgs;
+use crate::commands::recover::RecoverArgs;
+use crate::commands::restore::RestoreArgs;
+use crate::commands::services::GatewayArgs;
+use crate::commands::shards::ShardsArgs;
+use crate::commands::shell::ShellArgs;
+use crate::commands::slow::SlowArgs;
+use crate::commands::top::TopArgs;
+use crate::commands::transaction::TransactionArgs;
+use crate::commands::up::flags::UpArgs;
 use crate::commands::users::flags::UsersArgs;
-use crate::flags::{
-    AddArgs, AskArgs, BackupArgs, ConfirmArgs, DeleteArgs, DevArgs, DownArgs, ForemanArgs,
-    GatewayArgs, GetArgs, HealthArgs, JaegerArgs, ListArgs, NodeArgs, PutArgs, RestoreArgs,
-    ServiceArgs, TransactionArgs, UpArgs, WatchArgs,
-};
+use crate::commands::watch::WatchArgs;
+use crate::flags::{AskArgs, ServiceArgs};
 
 /// A strictly serializable, transactional key-value cluster.
 #[derive(Debug, Parser)]
@@ -149,41 +166,6 @@ pub enum Command {
     Version,
     /// Injects a failure into a local cluster and measures the outage
     Drill(DrillArgs),
-}
-
-/// The flags of `plinth shell`.
-#[derive(Args, Clone, Debug)]
-pub struct ShellArgs {
-    /// Which cluster to ask
-    #[command(flatten)]
-    pub ask: AskArgs,
-}
-
-/// The flags of `plinth completions`.
-#[derive(Args, Clone, Debug)]
-pub struct CompletionsArgs {
-    /// The shell to generate completions for
-    pub shell: clap_complete::Shell,
-}
-
-/// The flags of `plinth recover`.
-#[derive(Args, Clone, Debug)]
-pub struct RecoverArgs {
-    /// Which cluster to ask, and how to print
-    #[command(flatten)]
-    pub ask: AskArgs,
-    /// Only show the plan and its risks, which is the default
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Apply the plan with this id, unless it has changed
-    #[arg(long, value_name = "ID", conflicts_with = "dry_run")]
-    pub plan: Option<String>,
-    /// Nodes that are gone for good, separated by commas. Shards that only they hold are given up
-    #[arg(long, value_delimiter = ',', value_name = "NODES")]
-    pub without: Vec<NodeId>,
-    /// Whether to ask.
-    #[command(flatten)]
-    pub confirm: ConfirmArgs,
 }
 
 #[cfg(test)]

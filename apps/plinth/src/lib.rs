@@ -20,22 +20,18 @@ mod signals;
 
 use std::process::ExitCode;
 
-use plinth_api::coordinator::CONFIG;
 use plinth_types::ServiceKind;
 
 use cli::{Command, parsing};
-use commands::config::{self, parameters};
-use commands::nodes::flags::{ConfigAction, MembersAction, NodesAction};
-use commands::up::{self, detach};
 use commands::{
-    backup, bench, certs, check, dev, drill, du, events, export, import, init, jaeger, lease, list,
-    lock, man, node, nodes, promote, recover, restore, shards, shell, status, top, users, version,
-    watch,
+    add, backup, bench, certs, check, config, delete, demote, dev, down, drill, du, events, export,
+    get, health, import, init, jaeger, layout, lease, list, lock, man, members, node, nodes,
+    promote, put, recover, restore, services, shards, shell, slow, status, top, transaction, up,
+    users, version, watch,
 };
 use launch::process;
 pub use launch::process::MakeDisk;
 use shared::stop::end;
-use shared::{document, keys, transaction};
 
 /// Reads the command line and does what it says.
 pub fn main(disk: MakeDisk) -> ExitCode {
@@ -54,57 +50,46 @@ pub fn main(disk: MakeDisk) -> ExitCode {
 fn run(disk: MakeDisk, command: &Command) -> ExitCode {
     match command {
         Command::Up(args) => up::up(&*process::disk_for_files(disk), args),
-        Command::Down(args) => detach::down(args),
+        Command::Down(args) => down::down(args),
         Command::Dev(args) => dev::dev(disk, args),
         Command::Node(args) => node::node(disk, args),
         Command::Foreman(args) => node::foreman(disk, args),
-        Command::Coordinator(args) => process::run(disk, ServiceKind::Coordinator, args),
-        Command::Director(args) => process::run(disk, ServiceKind::Director, args),
-        Command::Sequencer(args) => process::run(disk, ServiceKind::Sequencer, args),
-        Command::CommitProxy(args) => process::run(disk, ServiceKind::CommitProxy, args),
-        Command::Resolver(args) => process::run(disk, ServiceKind::Resolver, args),
-        Command::Log(args) => process::run(disk, ServiceKind::Log, args),
-        Command::Storage(args) => process::run(disk, ServiceKind::Storage, args),
-        Command::Gateway(args) => process::run_gateway(disk, args),
+        Command::Coordinator(args) => services::run(disk, ServiceKind::Coordinator, args),
+        Command::Director(args) => services::run(disk, ServiceKind::Director, args),
+        Command::Sequencer(args) => services::run(disk, ServiceKind::Sequencer, args),
+        Command::CommitProxy(args) => services::run(disk, ServiceKind::CommitProxy, args),
+        Command::Resolver(args) => services::run(disk, ServiceKind::Resolver, args),
+        Command::Log(args) => services::run(disk, ServiceKind::Log, args),
+        Command::Storage(args) => services::run(disk, ServiceKind::Storage, args),
+        Command::Gateway(args) => services::run_gateway(disk, args),
         Command::Jaeger(args) => jaeger::run(args),
         Command::Init(args) => init::init(&*process::disk_for_files(disk), args),
         Command::Certs(args) => certs::certs(args),
-        Command::Health(args) => config::health(args),
+        Command::Health(args) => health::health(args),
         Command::Status(args) => status::status(args),
-        Command::Slow(args) => end(top::slow(args)),
+        Command::Slow(args) => end(slow::slow(args)),
         Command::Top(args) => end(top::top(args)),
         Command::Du(args) => end(du::du(args)),
         Command::Events(args) => end(events::events(args)),
         Command::Check(args) => check::check(args),
-        Command::Config(args) => match &args.action {
-            None => document::show(&args.ask, CONFIG.path, parameters::with_defaults),
-            Some(ConfigAction::Get { name }) => parameters::get(&args.ask, name.as_deref()),
-            Some(ConfigAction::Set(set)) => config::set(&args.ask, set),
-            Some(ConfigAction::Raise(raise)) => config::raise(&args.ask, raise),
-        },
-        Command::Layout(args) => document::show(args, "/v1/layout", nodes::layout),
-        Command::Nodes(args) => {
-            config::order(&args.ask, args.action.as_ref().unwrap_or(&NodesAction::List))
-        }
-        Command::Members(args) => {
-            let action = args.action.as_ref().unwrap_or(&MembersAction::List);
-            config::order_member(&args.ask, action)
-        }
+        Command::Config(args) => config::config(args),
+        Command::Layout(args) => layout::layout(args),
+        Command::Nodes(args) => nodes::nodes(args),
+        Command::Members(args) => members::members(args),
         Command::Shards(args) => shards::shards(args),
         Command::Recover(args) => recover::recover(args),
         Command::Backup(args) => backup::backup(args),
         Command::Restore(args) => restore::restore(args),
         Command::Promote(args) => promote::promote(args),
-        Command::Demote(args) => promote::demote(args),
+        Command::Demote(args) => demote::demote(args),
         Command::Users(args) => users::users(args),
         Command::Bench(args) => bench::bench(args),
-        Command::Put(args) => end(keys::put(args)),
-        Command::Get(args) if args.prefix => end(list::list(&args.as_list())),
-        Command::Get(args) => end(keys::get(args)),
-        Command::Delete(args) => end(keys::delete(args)),
+        Command::Put(args) => end(put::put(args)),
+        Command::Get(args) => end(get::get(args)),
+        Command::Delete(args) => end(delete::delete(args)),
         Command::List(args) => end(list::list(args)),
         Command::Watch(args) => end(watch::watch(args)),
-        Command::Add(args) => end(keys::add(args)),
+        Command::Add(args) => end(add::add(args)),
         Command::Transaction(args) => end(transaction::transaction(args)),
         Command::Lease(args) => end(lease::lease(args)),
         Command::Lock(args) => lock::lock(args),

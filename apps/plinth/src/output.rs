@@ -144,7 +144,7 @@ pub(crate) fn listing<const N: usize>(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     #[test]
@@ -158,5 +158,13 @@ mod tests {
         };
         assert_eq!(lines(0), 1);
         assert!(lines(30) > 1);
+    }
+
+    /// The words of each line, so that columns may have any width.
+    pub(crate) fn words(text: &str) -> Vec<String> {
+        text.lines()
+            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+            .filter(|line| !line.is_empty())
+            .collect()
     }
 }

@@ -7,15 +7,7 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
-
-/// Parses an optional prefix or lower bound, which must not be empty.
-pub(crate) fn non_empty() -> impl TypedValueParser<Value = OsString> {
-    OsStringValueParser::new().try_map(|text| {
-        if text.is_empty() { Err("it is empty; to select all keys, omit it") } else { Ok(text) }
-    })
-}
 
 /// Refuses an empty key that `--prefix` turns into a prefix.
 pub(super) fn check(command: &super::Command) -> Result<(), &'static str> {

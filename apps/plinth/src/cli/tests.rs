@@ -2,11 +2,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::CommandFactory as _;
-use plinth_types::ServiceKind;
+use plinth_types::{NodeId, ServiceKind};
 
 use super::*;
+use crate::commands::config::flags::ConfigAction;
 use crate::commands::drill::flags::DrillAction;
-use crate::commands::nodes::flags::ConfigAction;
 
 #[test]
 fn the_command_line_is_consistent() {

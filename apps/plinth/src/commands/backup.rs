@@ -1,35 +1,92 @@
-//! `plinth backup` and `plinth restore`.
+//! `plinth backup`: starts, stops, lists and verifies backups.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use plinth_api::backup::{
     BackupStarted, BackupStatus, BackupStopped, CreateBackup, JobStarted, JobStatus, StartBackup,
     Timelines, WhichBackup,
 };
 use plinth_api::standby::ClusterRole;
 use plinth_backup::{Verification, format_point};
-use plinth_system_config::backup::{Continuous, Location};
+use plinth_system_config::backup::Continuous;
 use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use crate::connection::bucket::{location, with_store};
 use crate::connection::confirm::confirm;
-use crate::connection::request::{Answer, Refused, Sent, exchange, failed, insist};
-use crate::flags::{
-    AccessArgs, AskArgs, BackupAction, BackupArgs, ConfirmArgs, JobArgs, WhichArgs,
+use crate::connection::request::{Refused, Sent, insist};
+use crate::flags::durations::{long_time, time};
+use crate::flags::{AccessArgs, AskArgs, ConfirmArgs, JobArgs, WhichArgs};
+use crate::output::{FAILURE, backups, note, progress_line, redraw, size};
+use crate::shared::backup_jobs::{
+    STATUS, Select, cancel, exit, follow, named, print, send, unless_cancelled, usage,
 };
-use crate::output::{ErrorKind, FAILURE, USAGE, backups, note, progress_line, redraw, say, size};
 use crate::shared::document;
 
-const STATUS: &str = "/v1/backup";
-/// Longer than a gateway's own limit.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a job may fail, or the cluster be unavailable, before the command stops waiting.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The flags of `plinth backup`.
+#[derive(Args, Clone, Debug)]
+pub struct BackupArgs {
+    /// Which cluster to ask.
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// What to do.
+    #[command(subcommand)]
+    pub action: Option<BackupAction>,
+}
+
+/// The subcommands of `plinth backup`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum BackupAction {
+    /// Starts the continuous backup, or changes its settings
+    Start {
+        /// s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or file:///directory
+        #[arg(value_name = "BACKUP")]
+        backup: String,
+        /// How far back the backup stays restorable, such as 12h or 30d; defaults to the last setting, or else to 7d
+        #[arg(long, value_name = "DURATION", value_parser = long_time)]
+        retention: Option<Duration>,
+        /// Time between uploads while there are changes, from 1s to 30s; defaults to the current setting, or else to 2s
+        #[arg(long, value_name = "DURATION", value_parser = time)]
+        interval: Option<Duration>,
+        /// Do not encrypt, although the cluster requires credentials or its other backups are encrypted
+        #[arg(long, conflicts_with = "key_file")]
+        no_encryption: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+        /// How to reach it.
+        #[command(flatten)]
+        access: AccessArgs,
+    },
+    /// Stops the continuous backup after a last upload, and keeps its objects
+    Stop(ConfirmArgs),
+    /// Shows the restorable points, and the progress of backups and restores
+    Status,
+    /// Makes a one-off backup, which never expires
+    Create {
+        /// Do not encrypt, although the cluster requires credentials or its other backups are encrypted
+        #[arg(long, conflicts_with = "key_file")]
+        no_encryption: bool,
+        /// The backup, and whether to wait.
+        #[command(flatten)]
+        job: JobArgs,
+    },
+    /// Lists a backup's timelines. Given BACKUP, it needs no cluster
+    List(WhichArgs),
+    /// Reads a whole backup; exits with 1 if an object is missing or damaged. Given BACKUP, it needs no cluster
+    Verify(JobArgs),
+    /// Makes a primary forget a standby that is stopped for good. Standbys that still run attach themselves again
+    Detach {
+        /// Instead declare the previous primary gone for good. A restored cluster then gets its standbys, and stops it if it returns
+        #[arg(long)]
+        old_primary: bool,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
 
 pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
     exit(match action.as_ref().unwrap_or(&BackupAction::Status) {
@@ -51,37 +108,8 @@ pub(crate) fn backup(BackupArgs { ask, action }: &BackupArgs) -> ExitCode {
     })
 }
 
-pub(super) fn exit(result: Result<(), Refused>) -> ExitCode {
-    result.map_or_else(failed, |()| ExitCode::SUCCESS)
-}
-
-pub(super) fn send(ask: &AskArgs, path: &str, sent: &Sent<'_>) -> Result<Answer, Refused> {
-    exchange(ask, path, sent, REQUEST_TIMEOUT)
-}
-
-pub(super) fn print(ask: &AskArgs, document: &Value, text: &str) {
-    if ask.json { say(document) } else { say(&text) }
-}
-
 fn failure(error: anyhow::Error) -> Refused {
     Refused::new(FAILURE, format!("{error:#}"))
-}
-
-fn usage(error: anyhow::Error) -> Refused {
-    Refused::new(USAGE, format!("{error:#}"))
-}
-
-pub(super) fn named(WhichArgs { backup, access }: &WhichArgs) -> Result<Option<Location>, Refused> {
-    let variable = std::env::var_os("PLINTH_BACKUP_KEY_FILE").map(PathBuf::from);
-    // The variable is meant for commands that name a backup, but another key must not be ignored.
-    let has_only_variable = variable.is_some() && access.key_file == variable;
-    match backup {
-        Some(url) => location(url, access).map(Some).map_err(usage),
-        None if *access == AccessArgs::default() || has_only_variable => Ok(None),
-        None => {
-            Err(Refused::new(USAGE, "the flags for access to a backup need its URL".to_owned()))
-        }
-    }
 }
 
 fn continuous(ask: &AskArgs) -> Result<Option<Continuous>, Refused> {
@@ -272,68 +300,4 @@ fn verify(ask: &AskArgs, args: &JobArgs) -> Result<(), Refused> {
     is_intact
         .then_some(())
         .ok_or_else(|| Refused::new(FAILURE, format!("{} did not pass the verification", job.url)))
-}
-
-/// Selects one kind of job from the status.
-pub(super) type Select = fn(BackupStatus) -> Option<JobStatus>;
-
-pub(super) fn cancel(ask: &AskArgs, path: &str, select: Select) -> Result<(), Refused> {
-    let running =
-        select(insist(ask, STATUS, &Sent::Nothing)?.read()?).filter(|job| job.state == "running");
-    let running = running.ok_or_else(|| {
-        Refused::of_kind(ErrorKind::NotFound, "no such job is in progress".to_owned())
-    })?;
-    send(ask, path, &Sent::Delete)?;
-    let job = follow(ask, &running.id, select)?;
-    print(ask, &json!(job), &format!("the job is {}", job.state));
-    Ok(())
-}
-
-pub(super) fn unless_cancelled(job: JobStatus) -> Result<JobStatus, Refused> {
-    if job.state != "cancelled" {
-        return Ok(job);
-    }
-    let message = match job.problems.as_slice() {
-        [] => "the job was cancelled".to_owned(),
-        problems => format!("the job was cancelled: {}", problems.join("\n")),
-    };
-    Err(Refused::new(FAILURE, message))
-}
-
-/// Shows a job's progress until it has ended.
-pub(super) fn follow(ask: &AskArgs, id: &str, select: Select) -> Result<JobStatus, Refused> {
-    let mut healthy = Instant::now();
-    let result = loop {
-        let (trouble, is_final) = match send(ask, STATUS, &Sent::Nothing).and_then(Answer::read) {
-            Ok(status) => match select(status).filter(|job| job.id == id) {
-                None => {
-                    break Err(Refused::new(
-                        FAILURE,
-                        "the job has ended, and another has replaced its status".to_owned(),
-                    ));
-                }
-                Some(job) if job.state != "running" => break Ok(job),
-                Some(job) => {
-                    redraw(&progress_line(
-                        job.percent,
-                        &format!("{} rows, {}", job.rows, size(job.bytes)),
-                    ));
-                    job.error
-                        .map_or((None, false), |error| (Some(error.message), error.needs_operator))
-                }
-            },
-            Err(refused) => (Some(refused.message.clone()), !refused.may_pass()),
-        };
-        match trouble {
-            Some(why) if is_final || healthy.elapsed() > PATIENCE => {
-                let advice = "the cluster keeps retrying: see `plinth backup status`, or end the job with --cancel";
-                break Err(Refused::of_kind(ErrorKind::UnknownOutcome, format!("{why}; {advice}")));
-            }
-            Some(_) => {}
-            None => healthy = Instant::now(),
-        }
-        std::thread::park_timeout(POLL_INTERVAL);
-    };
-    redraw("");
-    result
 }

@@ -3,14 +3,26 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use plinth_api::check::{CheckPass, CheckStatus, LOST_KEYS, RepairedReplica, STATUS};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::cli::check::CheckArgs;
 use crate::connection::request::{ANSWER, Refused, Sent, exchange, failed};
 use crate::flags::AskArgs;
-use crate::output::{FAILURE, fail, progress_line, redraw, say, size};
+use crate::output::cells::describe_size;
+use crate::output::{FAILURE, fail, progress_line, redraw, say};
+
+/// The flags of `plinth check`.
+#[derive(Args, Clone, Debug)]
+pub struct CheckArgs {
+    /// Which cluster to check
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// Slow the running check down to background speed instead of starting one
+    #[arg(long)]
+    pub cancel: bool,
+}
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the cluster may be unavailable during a check.
@@ -110,9 +122,4 @@ fn report(pass: &CheckPass) -> String {
     };
     lines.push(verdict.to_owned());
     lines.join("\n")
-}
-
-/// Formats an amount of data, as in `2000000 keys, 230.0 MB`.
-pub(crate) fn describe_size(keys: u64, bytes: u64) -> String {
-    format!("{keys} {}, {}", if keys == 1 { "key" } else { "keys" }, size(bytes))
 }

@@ -1,62 +1,40 @@
-//! The commands that ask a running cluster: `status`, `config`, `layout`, `nodes`, `members`, and
-//! `health` of one service; and `config set`, `config raise`, `nodes drain`, `undrain` and
-//! `remove`, and `members add` and `remove`, which change it.
+//! `plinth config`: shows and sets parameters, and raises the format level.
 
-pub(crate) mod parameters;
+pub(crate) mod flags;
+mod parameters;
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use plinth_api::config::{PATCH_CONFIG, RAISE_LEVEL};
 use plinth_api::coordinator::{CONFIG, NODES, Nodes};
-use plinth_api::members::ADD_MEMBER;
 use plinth_system_config::{FORMAT_LEVEL, Feature};
 use reqwest::Method;
 use serde_json::Value;
 
-use super::nodes::flags::{MembersAction, NodesAction, OrderArgs, RaiseArgs, SetArgs};
-use super::nodes::keep;
-use super::status;
+use self::flags::{ConfigAction, ConfigArgs, RaiseArgs, SetArgs};
 use crate::connection::confirm::confirm;
-use crate::connection::request::{ANSWER, Answer, Refused, Sent, client_builder, exchange, failed};
-use crate::connection::tls;
-use crate::flags::{AskArgs, HealthArgs};
-use crate::output::{FAILURE, FIND_SYSTEM_TRANSACTION, USAGE, columns, note, say};
+use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed};
+use crate::flags::AskArgs;
+use crate::output::{FAILURE, USAGE, columns, note};
+use crate::shared::change::{CHANGE, dry_run_query, report};
+use crate::shared::document;
 
-/// The same for a change: the director waits until it is in storage.
-const CHANGE: Duration = Duration::from_secs(25);
-/// The same for a change of the coordinators' membership: a newcomer is given their log first.
-const MEMBERS: Duration = Duration::from_secs(60);
 /// How often a change is asked for while the configuration changes under it.
 const TRIES: u32 = 5;
 
-/// Changes parameters, and prints what became of it.
-pub(crate) fn set(args: &AskArgs, set: &SetArgs) -> ExitCode {
-    report(args, change(args, set), outcome)
-}
-
-/// Prints the result of a change, with a link to the trace of its system transaction.
-fn report(
-    args: &AskArgs,
-    result: Result<Answer, Refused>,
-    describe: fn(&Value) -> String,
-) -> ExitCode {
-    match result {
-        Ok(Answer { document, .. }) if args.json => say(&document),
-        Ok(Answer { document, trace, .. }) => {
-            say(&describe(&document));
-            if let Some(trace) = trace.filter(|_| document["state"] == "durable") {
-                say(&format_args!("trace: {trace}{FIND_SYSTEM_TRANSACTION}"));
-            }
-        }
-        Err(refused) => return failed(refused),
+/// Shows or changes the configuration.
+pub(crate) fn config(ConfigArgs { ask, action }: &ConfigArgs) -> ExitCode {
+    match action {
+        None => document::show(ask, CONFIG.path, parameters::with_defaults),
+        Some(ConfigAction::Get { name }) => parameters::get(ask, name.as_deref()),
+        Some(ConfigAction::Set(flags)) => set(ask, flags),
+        Some(ConfigAction::Raise(flags)) => raise(ask, flags),
     }
-    ExitCode::SUCCESS
 }
 
-/// Returns the query of a change that can be a dry run.
-fn query(dry_run: bool) -> &'static str {
-    if dry_run { "?dry_run=true" } else { "" }
+/// Changes parameters, and prints what became of it.
+fn set(args: &AskArgs, set: &SetArgs) -> ExitCode {
+    report(args, change(args, set), outcome)
 }
 
 fn change(args: &AskArgs, set: &SetArgs) -> Result<Answer, Refused> {
@@ -71,7 +49,7 @@ fn change(args: &AskArgs, set: &SetArgs) -> Result<Answer, Refused> {
     }
 
     let body = serde_json::json!({ "parameters": parameters });
-    let path = format!("{}{}", PATCH_CONFIG.path, query(set.dry_run));
+    let path = format!("{}{}", PATCH_CONFIG.path, dry_run_query(set.dry_run));
     upon_what_is_read(args, &Method::PATCH, &path, &body)
 }
 
@@ -116,7 +94,7 @@ fn upon_what_is_read(
 }
 
 /// Raises the format level, and prints what became of it.
-pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
+fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
     let level = match raise.level.map_or_else(|| newest_level(args), Ok) {
         Ok(level) => level,
         Err(refused) => return failed(refused),
@@ -143,7 +121,7 @@ pub(crate) fn raise(args: &AskArgs, raise: &RaiseArgs) -> ExitCode {
     }
 
     let body = serde_json::json!({ "level": level, "without": raise.without });
-    let path = format!("{}{}", RAISE_LEVEL.path, query(raise.dry_run));
+    let path = format!("{}{}", RAISE_LEVEL.path, dry_run_query(raise.dry_run));
     report(args, upon_what_is_read(args, &Method::PUT, &path, &body), raised)
 }
 
@@ -218,144 +196,10 @@ fn outcome(document: &Value) -> String {
     if changed.is_none_or(Vec::is_empty) { words } else { format!("{}\n{words}", columns(rows)) }
 }
 
-/// Lists the nodes, or gives an order about one and prints what became of it.
-pub(crate) fn order(args: &AskArgs, action: &NodesAction) -> ExitCode {
-    let nothing = Value::Null;
-    let (OrderArgs { on, dry_run }, drain, sent) = match action {
-        NodesAction::List => return status::nodes(args),
-        NodesAction::Keep(flags) => return keep::keep(args, flags),
-        NodesAction::Drain(order) => (order, "/drain", Sent::Post(&nothing)),
-        NodesAction::Undrain(order) => (order, "/drain", Sent::Delete),
-        NodesAction::Remove(order) => (order, "", Sent::Delete),
-    };
-    let query = query(*dry_run);
-    report(args, exchange(args, &format!("/v1/nodes/{on}{drain}{query}"), &sent, CHANGE), ordered)
-}
-
-/// What became of an order, for people.
-fn ordered(document: &Value) -> String {
-    let text = |name: &str| document.get(name).and_then(Value::as_str).unwrap_or_default();
-    let (node, number) = (text("node"), document.get("config_version").map(Value::to_string));
-    let number = number.unwrap_or_default();
-    let node_state = text("standing").replace('_', " ");
-    let words = match text("state") {
-        "dry_run" => format!("{node} would be {node_state}; nothing was done"),
-        "unchanged" => format!("{node} is already {node_state} in configuration {number}"),
-        "recorded" => format!(
-            "{node} is {node_state} in configuration {number}, which the coordinators have recorded; no epoch was ready, so the next one will store it"
-        ),
-        _ => format!("{node} is {node_state}; configuration {number} is durable"),
-    };
-    let remaining = document.get("remaining").and_then(Value::as_array).cloned();
-    let names: Vec<&str> = remaining.iter().flatten().filter_map(Value::as_str).collect();
-    if names.is_empty() {
-        words
-    } else {
-        format!("{words}\nstill on the node: {}", names.join(", "))
-    }
-}
-
-/// Lists the coordinators, or adds or removes one and prints what became of it.
-pub(crate) fn order_member(args: &AskArgs, action: &MembersAction) -> ExitCode {
-    let body;
-    let (path, sent) = match action {
-        MembersAction::List => return status::members(args),
-        MembersAction::Add { service, address, dry_run } => {
-            body = serde_json::json!({ "service": service, "address": address });
-            (format!("{}{}", ADD_MEMBER.path, query(*dry_run)), Sent::Post(&body))
-        }
-        MembersAction::Remove { service, dry_run, confirm: flags } => {
-            let effect = format!("remove {service} from the coordinators");
-            if !dry_run && let Err(refused) = confirm(args, *flags, || Ok(Some(effect))) {
-                return failed(refused);
-            }
-            (format!("/v1/members/{service}{}", query(*dry_run)), Sent::Delete)
-        }
-    };
-    report(args, exchange(args, &path, &sent, MEMBERS), member_ordered)
-}
-
-/// What became of an order about the membership, for people.
-fn member_ordered(document: &Value) -> String {
-    let text = |name: &str| document.get(name).and_then(Value::as_str).unwrap_or_default();
-    let number = document.get("config_version").map(Value::to_string).unwrap_or_default();
-    let service = text("service");
-    let is_member = document.get("member").and_then(Value::as_bool).unwrap_or_default();
-    let (is, verb) = if is_member { ("a member", "added") } else { ("not a member", "removed") };
-    let words = match text("state") {
-        "dry_run" => format!("{service} would be {verb}; nothing was done"),
-        "unchanged" => format!("no change: {service} is {is} in configuration {number}"),
-        "recorded" => format!(
-            "{service} is {is} in configuration {number}, which the coordinators have recorded; the next epoch will store it"
-        ),
-        _ => format!("{service} is {is}; configuration {number} is durable"),
-    };
-    let members = document.get("members").and_then(Value::as_array).cloned();
-    let name = |member: &Value| Some(member.get("service")?.as_str()?.to_owned());
-    let names: Vec<String> = members.iter().flatten().filter_map(name).collect();
-    let note = document.get("note").and_then(Value::as_str).map(|note| format!("\n{note}"));
-    format!("{words}\nmembers: {}{}", names.join(", "), note.unwrap_or_default())
-}
-
-/// Asks one service whether it can do its work, and says what is in its way if not. Where several are named, it is
-/// the first that answers.
-pub(crate) fn health(args: &HealthArgs) -> ExitCode {
-    let has_authority = args.ca.is_some() || args.tls_dir.is_some();
-    let bases = match tls::base_urls(&args.url, has_authority) {
-        Ok(bases) => bases,
-        Err(error) => return failed(Refused::new(USAGE, format!("--url: {error}"))),
-    };
-    let trusted = match &args.tls_dir {
-        Some(directory) => tls::as_node(directory),
-        None => tls::trusting(args.ca.as_deref(), &bases),
-    };
-    let client = trusted.and_then(|trusted| {
-        let client = client_builder(args.cluster_id).timeout(Duration::from_secs(args.timeout));
-        Ok(client.tls_backend_preconfigured(trusted).build()?)
-    });
-    let client = match client {
-        Ok(client) => client,
-        Err(error) => return failed(Refused::new(USAGE, format!("{error:#}"))),
-    };
-    let mut last = (String::new(), String::new());
-    for base in bases {
-        match ready(&client, &base) {
-            Ok(words) => {
-                say(&format_args!("{base}: {}", words.as_deref().unwrap_or("ready")));
-                return ExitCode::from(if words.is_none() { 0 } else { FAILURE });
-            }
-            Err(error) => last = (base, crate::output::with_sources(&error.without_url())),
-        }
-    }
-    say(&format_args!("{}: no response: {}", last.0, last.1));
-    ExitCode::from(FAILURE)
-}
-
-/// What is in a service's way; none where it is ready.
-fn ready(client: &reqwest::blocking::Client, base: &str) -> reqwest::Result<Option<String>> {
-    let answer = client.get(format!("{base}/readyz")).send()?;
-    let status = answer.status();
-    let text = answer.text()?;
-    Ok((!status.is_success()).then(|| refusal(status.as_u16(), &text)))
-}
-
-/// What a problem document says, or the status where the answer is none.
-fn refusal(status: u16, text: &str) -> String {
-    let document = serde_json::from_str::<Value>(text).ok();
-    let detail = document.as_ref().and_then(|problem| problem.get("detail")?.as_str());
-    format!("returned {status}: {}", detail.unwrap_or("no detail"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
-
-    #[test]
-    fn a_refusal_says_what_the_problem_says() {
-        assert_eq!(refusal(503, r#"{"detail": "not open yet"}"#), "returned 503: not open yet");
-        assert_eq!(refusal(404, "<html>"), "returned 404: no detail");
-    }
 
     #[test]
     fn a_change_is_told_in_words() {
@@ -393,35 +237,5 @@ mod tests {
         assert!(told("dry_run").ends_with("from 1 to 3; nothing was done"));
         assert_eq!(told("unchanged"), "the format level is already 3 in configuration 8");
         assert!(told("recorded").contains("no epoch was ready"));
-    }
-
-    #[test]
-    fn an_order_is_told_in_words() {
-        let told = |state: &str, node_state: &str, remaining: &[&str]| {
-            ordered(&json!({"state": state, "node": "node-4", "standing": node_state,
-                "config_version": 8, "remaining": remaining}))
-        };
-        assert_eq!(
-            told("durable", "draining", &["log-1@node-4", "storage-1@node-4"]),
-            "node-4 is draining; configuration 8 is durable\nstill on the node: log-1@node-4, storage-1@node-4"
-        );
-        assert_eq!(told("dry_run", "removed", &[]), "node-4 would be removed; nothing was done");
-        assert!(told("unchanged", "in_use", &[]).starts_with("node-4 is already in use"));
-        assert!(told("recorded", "draining", &[]).contains("no epoch was ready"));
-    }
-
-    #[test]
-    fn an_order_about_the_membership_is_told_in_words() {
-        let told = |state: &str, member: bool, note: Option<&str>| {
-            member_ordered(&json!({"state": state, "service": "coordinator-1@node-4",
-                "member": member, "config_version": 8, "note": note,
-                "members": [{"service": "coordinator-1@node-1", "raft_id": 1, "address": "a:1"}]}))
-        };
-        assert_eq!(
-            told("durable", true, Some("think")),
-            "coordinator-1@node-4 is a member; configuration 8 is durable\nmembers: coordinator-1@node-1\nthink"
-        );
-        assert!(told("dry_run", false, None).contains("would be removed; nothing was done"));
-        assert!(told("unchanged", false, None).contains("is not a member in"));
     }
 }

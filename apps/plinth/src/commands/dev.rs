@@ -1,27 +1,43 @@
 //! `plinth dev`: a whole cluster in this one process, on real disks and sockets.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use clap::Args;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_node::in_process::{InProcess, Running, Task};
 use plinth_node::roster::World;
 use plinth_runtime::Runtime;
 use plinth_service::StateReads;
+use plinth_store::Disk;
 use plinth_trace_store::Jaeger;
 use plinth_types::{ServiceKind, ServiceName, ServiceRef};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::up;
-use crate::flags::{ANYWHERE, DevArgs};
-use crate::launch::local_cluster::{exclusive, last_upload, prepare, progress, ready};
+use crate::flags::{ANYWHERE, StartArgs};
+use crate::launch::local_cluster::prepare::{
+    Prepared, hold_directory_until_exit, prepare, record_url,
+};
+use crate::launch::local_cluster::{self, exclusive, last_upload, progress, ready};
 use crate::launch::process::{self, MakeDisk};
 use crate::launch::resources::Resources;
 use crate::{output, signals};
+
+/// The flags of `plinth dev`.
+#[derive(Args, Clone, Debug)]
+pub struct DevArgs {
+    /// The flags shared with `plinth up`.
+    #[command(flatten)]
+    pub start: StartArgs,
+    /// Data directory of the cluster
+    #[arg(long, value_name = "DIR", default_value = "plinth-dev", env = "PLINTH_DATA_DIR")]
+    pub data_dir: PathBuf,
+}
 
 /// How long the nodes have to stop.
 const STOP: Duration = Duration::from_secs(6);
@@ -31,7 +47,7 @@ const FLUSH: Duration = Duration::from_millis(300);
 /// Runs a cluster in this process until it is asked to stop.
 pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
     let started = Instant::now();
-    let prepared = match prepare::for_dev(&*process::disk_for_files(disk), args, &Runtime::real()) {
+    let prepared = match prepare_dev(&*process::disk_for_files(disk), args, &Runtime::real()) {
         Ok(prepared) => prepared,
         Err(error) => return output::usage(&error),
     };
@@ -54,16 +70,17 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
 async fn run(
     world: World,
     args: &DevArgs,
-    prepared: prepare::Prepared,
+    prepared: Prepared,
     started: Instant,
 ) -> anyhow::Result<()> {
     let (stop, mut stopped) = watch::channel(false);
     signals::stop_on_signals(stop).context("cannot install signal handlers")?;
-    let prepare::Prepared { cluster, jaeger_port, lock } = prepared;
-    let _lock = prepare::hold_directory_until_exit(lock);
+    let Prepared { cluster, jaeger_port, lock } = prepared;
+    let _lock = hold_directory_until_exit(lock);
     exclusive::check(&cluster).await?;
     let jaeger =
-        up::start_jaeger(&args.start.telemetry.otlp, jaeger_port, &cluster.data_dir).await?;
+        local_cluster::start_jaeger(&args.start.telemetry.otlp, jaeger_port, &cluster.data_dir)
+            .await?;
     let telemetry = args.start.telemetry.with_store(jaeger.as_ref().map(Jaeger::url));
     let traces = telemetry.trace_ui();
     let mut options = plinth_telemetry::Options::new("plinth-dev", "dev", std::process::id());
@@ -127,4 +144,12 @@ async fn run(
     // As above.
     let _ = telemetry.shutdown(FLUSH);
     result
+}
+
+/// Prepares for `plinth dev`.
+fn prepare_dev(disk: &dyn Disk, args: &DevArgs, runtime: &Runtime) -> anyhow::Result<Prepared> {
+    let jaeger = args.start.telemetry.otlp.is_none().then_some(None);
+    let prepared = prepare(disk, &args.data_dir, &args.start, jaeger, None, runtime)?;
+    record_url(&prepared.cluster)?;
+    Ok(prepared)
 }

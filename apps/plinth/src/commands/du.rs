@@ -1,16 +1,37 @@
 //! `plinth du`.
 
+use std::ffi::OsString;
+
+use clap::{Args, value_parser};
 use plinth_api::space::{SPACE_PATH, SpaceUsage, UnmeasuredRange};
 use plinth_api::tuples::{Element, TupleKey};
 use plinth_types::Key;
 use serde_json::json;
 
-use crate::cli::reports::DuArgs;
+use crate::flags::KeyArgs;
+use crate::flags::keys::non_empty;
 use crate::output::cells::{key, text};
 use crate::output::escapes::escape;
 use crate::output::{listing, say, size};
 use crate::shared::reports::Query;
 use crate::shared::stop::{Stop, require_complete};
+
+/// The flags of `plinth du`.
+#[derive(Args, Clone, Debug)]
+pub struct DuArgs {
+    /// Which cluster to ask, and how to parse the prefix
+    #[command(flatten)]
+    pub common: KeyArgs,
+    /// Measure only the keys with this prefix, such as orders/
+    #[arg(value_parser = non_empty())]
+    pub prefix: Option<OsString>,
+    /// The text that ends a folder's name
+    #[arg(long, value_name = "TEXT", default_value = "/")]
+    pub delimiter: OsString,
+    /// Maximum number of folders
+    #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = value_parser!(u32).range(1..=1_000))]
+    pub limit: u32,
+}
 
 /// A key of this size gets its own row, although it is in no folder.
 const LARGE_KEY_BYTES: u64 = 100_000;

@@ -1,16 +1,53 @@
 //! `plinth events`.
 
+use clap::{Args, value_parser};
 use plinth_api::ErrorCode;
-use plinth_api::events::{ClusterEvent, ClusterEvents, EVENTS, RECOVERY};
+use plinth_api::events::{ClusterEvent, ClusterEvents, EVENTS, KINDS, RECOVERY};
 use plinth_backup::format_time;
+use plinth_runtime::Runtime;
 use serde_json::json;
 
-use crate::cli::reports::EventsArgs;
 use crate::connection::request::Refused;
+use crate::flags::AskArgs;
+use crate::flags::durations::time;
 use crate::output::cells::{milliseconds, text};
 use crate::output::{listing, note, say};
 use crate::shared::reports::{PAGE_ROWS, Query};
 use crate::shared::stop::{Stop, require_complete, usage};
+
+/// The flags of `plinth events`.
+#[derive(Args, Clone, Debug)]
+pub struct EventsArgs {
+    /// Which cluster to ask, and how to print
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// Only events from this time on: an age such as 12h, or a time such as '2026-12-25 09:30Z'
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    pub since: Option<u64>,
+    /// Only events before this time
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    pub until: Option<u64>,
+    /// Only these kinds, separated by commas
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = KINDS)]
+    pub kind: Vec<String>,
+    /// Maximum number of events; the newest are shown
+    #[arg(long, value_name = "COUNT", default_value_t = 100, value_parser = value_parser!(u32).range(1..=100_000))]
+    pub limit: u32,
+}
+
+/// Parses a time, or an age by this machine's clock.
+fn unix_ms(text: &str) -> Result<u64, &'static str> {
+    // A bare number that is so large is a Unix time or a version, and no age.
+    let is_timestamp = text.parse::<u64>().is_ok_and(|number| number > 10_000_000);
+    match time(text) {
+        Ok(age) if !is_timestamp => {
+            Ok(Runtime::real().unix_ms().saturating_sub(age.as_secs() * 1_000))
+        }
+        _ => plinth_backup::parse_time(text).ok_or(
+            "expected an age such as 12h, or a time with a zone such as '2026-12-25 09:30Z'",
+        ),
+    }
+}
 
 /// The errors with which a gateway responds when it cannot read from the cluster.
 const OUTAGE: [ErrorCode; 4] = [

@@ -4,6 +4,7 @@
 //! history. They are listed first, while the version is still current, and merged with the keys afterwards.
 
 mod destination;
+pub(crate) mod flags;
 mod leases;
 mod listing;
 mod snapshot;
@@ -19,9 +20,9 @@ use plinth_types::{Key, Version};
 use serde_json::json;
 
 use self::destination::Destination;
+use self::flags::{ExportArgs, ExportFormat};
 use self::leases::LeaseSpool;
 use self::listing::{Listing, damaged_key};
-use super::import::flags::{ExportArgs, ExportFormat};
 use crate::connection::request::{GatewayPool, Refused, Sent};
 use crate::output::progress::{Progress, Totals, counted};
 use crate::output::{FAILURE, USAGE, note, say};

@@ -2,11 +2,19 @@
 
 use std::process::ExitCode;
 
+use clap::Args;
 use plinth_runtime::Runtime;
 
-use crate::flags::JaegerArgs;
 use crate::output::{self, note};
 use crate::signals;
+
+/// The flags of `plinth jaeger`.
+#[derive(Args, Clone, Debug)]
+pub struct JaegerArgs {
+    /// Address to listen on, as host:port. There is no authentication
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:16686")]
+    pub bind: String,
+}
 
 pub(crate) fn run(args: &JaegerArgs) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

@@ -1,9 +1,10 @@
 //! `plinth list`: the keys with a prefix or in a range, or their number.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write as _};
 use std::sync::mpsc;
 
+use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Item, KeyCount, ListedKey};
@@ -11,12 +12,54 @@ use plinth_types::{Key, Version};
 use serde::Deserialize;
 
 use crate::connection::request::{Refused, Sent, insist};
-use crate::flags::{AskArgs, ListArgs};
+use crate::flags::keys::non_empty;
+use crate::flags::{AskArgs, KeyArgs};
 use crate::output::FAILURE;
 use crate::output::escapes::escape;
 use crate::shared::arguments::bytes_of;
 use crate::shared::keys::{Output, end_of, state_parameter};
 use crate::shared::stop::{Stop, usage};
+
+/// The flags of `plinth list`.
+#[derive(Args, Clone, Debug)]
+pub struct ListArgs {
+    /// As for all
+    #[command(flatten)]
+    pub common: KeyArgs,
+    /// The prefix; by default all keys are listed
+    #[arg(value_parser = non_empty())]
+    pub prefix: Option<OsString>,
+    /// Only keys from this one on
+    #[arg(long, value_name = "KEY", value_parser = non_empty())]
+    pub from: Option<OsString>,
+    /// Only keys up to, but excluding, this one
+    #[arg(long, value_name = "KEY")]
+    pub to: Option<OsString>,
+    /// Maximum number of keys to print
+    #[arg(long, value_name = "KEYS")]
+    pub limit: Option<u64>,
+    /// Print only the keys; with --json also their fields and the lengths of their values
+    #[arg(long)]
+    pub keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with_all = ["limit", "keys_only", "reverse"])]
+    pub count: bool,
+    /// List in descending order
+    #[arg(long)]
+    pub reverse: bool,
+    /// If the listing cannot be read at one version, continue at later ones instead of failing
+    #[arg(long, conflicts_with_all = ["at", "count"])]
+    pub mixed_versions: bool,
+    /// Read at one version or fail, which is the default
+    #[arg(long, hide = true, conflicts_with = "mixed_versions")]
+    pub consistent: bool,
+    /// List the keys as they were at this version
+    #[arg(long, value_name = "VERSION")]
+    pub at: Option<Version>,
+    /// Accept outdated keys and counts, which a standby also serves
+    #[arg(long, conflicts_with = "at")]
+    pub stale: bool,
+}
 
 /// Keys of a page, where more are wanted.
 const PAGE: u64 = 1_000;

@@ -32,11 +32,11 @@ use tokio::time::Instant;
 use self::flags::LockArgs;
 use self::holder::Holder;
 use self::process_tree::ProcessTree;
-use super::lease::{self, Renewer};
 use crate::connection::request::Refused;
 use crate::output::escapes::escape;
 use crate::output::{ErrorKind, FAILURE, fail, note};
 use crate::shared::arguments::bytes_of;
+use crate::shared::leases::{self, Renewer};
 use crate::shared::stop::{Stop, end};
 
 /// The exit status if the lock is still taken after `--timeout`: `EX_TEMPFAIL` of sysexits.h.
@@ -84,7 +84,7 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
     };
     let ask = &holder.ask;
     let mut tree = start(args, &holder, sender).map_err(|error| {
-        lease::discard(ask, holder.lease.lease);
+        leases::discard(ask, holder.lease.lease);
         Refused::new(FAILURE, format!("cannot start the command: {error}"))
     })?;
     let ttl = Duration::from_secs(args.ttl.seconds());
@@ -95,7 +95,7 @@ fn run(args: &LockArgs) -> Result<u8, Stop> {
             // The message comes second, because writing to a pipe may block.
             tree.stop(grace);
             let _ = fail(LOST, &format!("lost the lock {shown} and stopped the command: {reason}"));
-            lease::discard(ask, holder.lease.lease);
+            leases::discard(ask, holder.lease.lease);
             return Ok(LOST);
         }
     };
@@ -124,7 +124,7 @@ fn acquire(args: &LockArgs, key: &Key, events: Sender<Event>) -> Result<Option<H
         match *current.lock() {
             Phase::Waiting(lease) if signal != Signal::CHILD => {
                 if let Some(lease) = lease {
-                    lease::discard(&ask, lease);
+                    leases::discard(&ask, lease);
                 }
                 let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
             }

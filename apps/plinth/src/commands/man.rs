@@ -1,12 +1,19 @@
-//! What shells and `man` are told of the command line.
+//! `plinth man` and `plinth completions`, which describe the command line to `man` and to shells.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use clap::CommandFactory as _;
+use clap::{Args, CommandFactory as _};
 
-use crate::cli::{Cli, CompletionsArgs};
+use crate::cli::Cli;
 use crate::shared::stop::end;
+
+/// The flags of `plinth completions`.
+#[derive(Args, Clone, Debug)]
+pub struct CompletionsArgs {
+    /// The shell to generate completions for
+    pub shell: clap_complete::Shell,
+}
 
 /// Prints the completions for a shell.
 pub(crate) fn completions(args: &CompletionsArgs) -> ExitCode {

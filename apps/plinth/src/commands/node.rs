@@ -1,5 +1,6 @@
 //! `plinth node` and `plinth foreman`: a machine's share, every worker a child process.
 
+pub(crate) mod flags;
 mod join;
 mod one_process;
 mod own_address;
@@ -28,12 +29,11 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
+use self::flags::{ForemanArgs, JoinArgs, NodeArgs};
 use self::join::JoiningNode;
 use self::one_process::NodeTasks;
 use crate::files::users_file::restricts_access;
-use crate::flags::{
-    ANYWHERE, ClusterArgs, EtcdArgs, ForemanArgs, GatewayLimitArgs, JoinArgs, LogFormat, NodeArgs,
-};
+use crate::flags::{ANYWHERE, ClusterArgs, EtcdArgs, GatewayLimitArgs, LogFormat};
 use crate::launch::addresses::{check_bind, check_encrypted};
 use crate::launch::certificate_handover::share_with_workers;
 use crate::launch::process::{self, MakeDisk, Threads};

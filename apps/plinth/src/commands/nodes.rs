@@ -1,28 +1,74 @@
-//! What the cluster says of itself, short and for people. `--json` prints all of it. Pure: documents
-//! go in, text comes out.
+//! `plinth nodes`: lists, drains and removes nodes. The list is available during an outage.
 
 pub(crate) mod flags;
-pub(crate) mod keep;
+mod keep;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::process::ExitCode;
 
-use plinth_api::coordinator::{Members, Nodes};
-use plinth_api::director::LiveLayout;
+use plinth_api::coordinator::{NODES, Nodes};
 use plinth_api::foreman::{Worker, WorkerState};
 use plinth_api::nodes::ListedNode;
 use plinth_system_config::NodeState;
-use plinth_types::{NodeId, Pid, ServiceKind, ServiceRef};
+use plinth_types::NodeId;
 use serde::Deserialize as _;
 use serde_json::Value;
 
+use self::flags::{NodesAction, NodesArgs, OrderArgs};
+use crate::connection::request::{Sent, exchange};
+use crate::flags::AskArgs;
+use crate::output::cells::comma_separated;
 use crate::output::listing;
+use crate::shared::change::{CHANGE, dry_run_query, report};
+use crate::shared::document::{self, census};
 
-fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+/// Lists the nodes, or gives an order about one and prints what became of it.
+pub(crate) fn nodes(NodesArgs { ask: args, action }: &NodesArgs) -> ExitCode {
+    let action = action.as_ref().unwrap_or(&NodesAction::List);
+    let nothing = Value::Null;
+    let (OrderArgs { on, dry_run }, drain, sent) = match action {
+        NodesAction::List => return list_nodes(args),
+        NodesAction::Keep(flags) => return keep::keep(args, flags),
+        NodesAction::Drain(order) => (order, "/drain", Sent::Post(&nothing)),
+        NodesAction::Undrain(order) => (order, "/drain", Sent::Delete),
+        NodesAction::Remove(order) => (order, "", Sent::Delete),
+    };
+    let query = dry_run_query(*dry_run);
+    report(args, exchange(args, &format!("/v1/nodes/{on}{drain}{query}"), &sent, CHANGE), ordered)
+}
+
+/// What became of an order, for people.
+fn ordered(document: &Value) -> String {
+    let text = |name: &str| document.get(name).and_then(Value::as_str).unwrap_or_default();
+    let (node, number) = (text("node"), document.get("config_version").map(Value::to_string));
+    let number = number.unwrap_or_default();
+    let node_state = text("standing").replace('_', " ");
+    let words = match text("state") {
+        "dry_run" => format!("{node} would be {node_state}; nothing was done"),
+        "unchanged" => format!("{node} is already {node_state} in configuration {number}"),
+        "recorded" => format!(
+            "{node} is {node_state} in configuration {number}, which the coordinators have recorded; no epoch was ready, so the next one will store it"
+        ),
+        _ => format!("{node} is {node_state}; configuration {number} is durable"),
+    };
+    let remaining = document.get("remaining").and_then(Value::as_array).cloned();
+    let names: Vec<&str> = remaining.iter().flatten().filter_map(Value::as_str).collect();
+    if names.is_empty() {
+        words
+    } else {
+        format!("{words}\nstill on the node: {}", names.join(", "))
+    }
+}
+
+/// Prints the nodes, including those that are down.
+fn list_nodes(args: &AskArgs) -> ExitCode {
+    document::show(args, NODES.path, |document| {
+        describe_nodes(document, &census(args).unwrap_or_default().down)
+    })
 }
 
 /// Lists the nodes with their state and workers. `down` are the nodes that should report and do not.
-pub(crate) fn nodes(document: &Value, down: &[NodeId]) -> Option<String> {
+fn describe_nodes(document: &Value, down: &[NodeId]) -> Option<String> {
     let nodes = Nodes::deserialize(document).ok()?;
     let mut ordered: BTreeMap<NodeId, ListedNode> =
         nodes.ordered.into_iter().map(|ordered| (ordered.node.clone(), ordered)).collect();
@@ -34,7 +80,7 @@ pub(crate) fn nodes(document: &Value, down: &[NodeId]) -> Option<String> {
             node.zone.to_string(),
             standing.map_or_else(|| "in use".to_owned(), |ordered| stands(&ordered)),
             node.foreman.address.to_string(),
-            list(node.workers.iter().map(worker)),
+            comma_separated(node.workers.iter().map(worker)),
         ]);
     }
     let mut absent: BTreeMap<&NodeId, String> =
@@ -73,71 +119,11 @@ fn worker(worker: &Worker) -> String {
     }
 }
 
-/// The services of the latest epoch, and their nodes. Logs and storages with the tags that they have.
-pub(crate) fn layout(document: &Value) -> Option<String> {
-    let live = LiveLayout::deserialize(document).ok()?;
-    let layout = &live.recorded.config.layout;
-    let pids: BTreeMap<&ServiceRef, &Pid> =
-        live.directory.iter().map(|placed| (&placed.service, &placed.pid)).collect();
-    let mut seen = BTreeSet::new();
-    let mut rows = Vec::new();
-    for (kind, service) in layout.services() {
-        // A storage of several teams comes once for each.
-        if !seen.insert(service) {
-            continue;
-        }
-        let has = match kind {
-            ServiceKind::Log => {
-                let log = layout.logs.iter().find(|log| log.service == *service);
-                list(log.into_iter().flat_map(|log| &log.tags))
-            }
-            ServiceKind::Storage => list(layout.storage_teams.iter().filter_map(|team| {
-                let is_member = team.members.iter().any(|member| member.service == *service);
-                let is_joining = team.joining.iter().any(|newcomer| newcomer.service == *service);
-                let joins = is_joining.then(|| format!("{} (joining)", team.tag));
-                if is_member { Some(team.tag.to_string()) } else { joins }
-            })),
-            _ => String::new(),
-        };
-        let pid = pids.get(service);
-        let process = pid.map_or_else(|| "-".to_owned(), |pid| pid.os_pid.to_string());
-        let address = pid.map_or_else(|| "down".to_owned(), |pid| pid.address.to_string());
-        rows.push([service.to_string(), process, address, has]);
-    }
-    let text = listing(["service", "process", "address", "tags"], rows);
-    let commits =
-        if live.accepting_commits { "commits are accepted" } else { "commits are not accepted" };
-    Some(format!("{text}\n epoch {}, {commits}", layout.epoch))
-}
-
-/// The coordinators, and who comes or goes.
-pub(crate) fn members(document: &Value) -> Option<String> {
-    let Members { members, next_members, .. } = Members::deserialize(document).ok()?;
-    let changes = !next_members.is_empty();
-    let newcomers = next_members.iter().filter(|next| !members.contains(next));
-    let rows = members.iter().chain(newcomers).map(|member| {
-        let state = match (members.contains(member), next_members.contains(member)) {
-            (false, _) => "joining",
-            (true, false) if changes => "leaving",
-            (true, _) => "member",
-        };
-        [member.service.to_string(), member.address.clone(), state.to_owned()]
-    });
-    Some(listing(["coordinator", "address", "state"], rows))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::tests::words;
     use serde_json::json;
-
-    /// The words of each line, so that columns may have any width.
-    fn words(text: &str) -> Vec<String> {
-        text.lines()
-            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-            .filter(|line| !line.is_empty())
-            .collect()
-    }
 
     fn pid(os_pid: u32) -> Value {
         json!({"node": "a", "os_pid": os_pid, "incarnation": "00000000000000ff", "address": "a:1"})
@@ -170,27 +156,21 @@ mod tests {
             "c - removed - does not report",
             "d - down - does not report",
         ];
-        assert_eq!(words(&super::nodes(&nodes, &["d".parse().unwrap()]).unwrap()), expected);
+        assert_eq!(words(&describe_nodes(&nodes, &["d".parse().unwrap()]).unwrap()), expected);
     }
 
     #[test]
-    fn members_come_and_go() {
-        let member = |name: &str| json!({"service": name, "raft_id": 1, "address": "a:1"});
-        let (stays, goes, comes) = ("coordinator-1@a", "coordinator-1@b", "coordinator-1@c");
-        let group = "0123456789abcdef0123456789abcdef";
-        let told = |next: &[Value]| {
-            let members = [member(stays), member(goes)];
-            let document = json!({"group": group, "members": members, "next_members": next});
-            words(&super::members(&document).unwrap()).split_off(1)
+    fn an_order_is_told_in_words() {
+        let told = |state: &str, node_state: &str, remaining: &[&str]| {
+            ordered(&json!({"state": state, "node": "node-4", "standing": node_state,
+                "config_version": 8, "remaining": remaining}))
         };
-        assert_eq!(told(&[]), ["coordinator-1@a a:1 member", "coordinator-1@b a:1 member"]);
         assert_eq!(
-            told(&[member(stays), member(comes)]),
-            [
-                "coordinator-1@a a:1 member",
-                "coordinator-1@b a:1 leaving",
-                "coordinator-1@c a:1 joining"
-            ]
+            told("durable", "draining", &["log-1@node-4", "storage-1@node-4"]),
+            "node-4 is draining; configuration 8 is durable\nstill on the node: log-1@node-4, storage-1@node-4"
         );
+        assert_eq!(told("dry_run", "removed", &[]), "node-4 would be removed; nothing was done");
+        assert!(told("unchanged", "in_use", &[]).starts_with("node-4 is already in use"));
+        assert!(told("recorded", "draining", &[]).contains("no epoch was ready"));
     }
 }

@@ -1,53 +1,62 @@
-//! `plinth promote` and `plinth demote`.
-//!
-//! Both store a request in the cluster, whose gateways carry it out. The command only watches, so it can be interrupted and
-//! repeated at any time.
+//! `plinth promote`: makes a standby the primary.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use plinth_api::standby::{ClusterRole, PromoteRequest, StandbyState, StandbyStatus};
 use plinth_backup::format_point;
-use reqwest::Method;
-use serde::Serialize;
+use plinth_types::Version;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::cli::standby::{DemoteArgs, PromoteArgs};
 use crate::connection::confirm::confirm;
-use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, failed, insist};
-use crate::flags::AskArgs;
-use crate::output::{ErrorKind, duration, note, say, standby_role};
+use crate::connection::request::{Refused, Sent, failed, insist};
+use crate::flags::durations::time_or_zero;
+use crate::flags::{AskArgs, ConfirmArgs};
+use crate::output::{ErrorKind, duration, note, say};
+use crate::shared::standby::{poll, print, read_role, role_now};
 
-const ROLE: &str = "/v1/standby";
+/// The flags of `plinth promote`.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "\
+Run it at the standby. Without --force, the primary steps down, hands over its last commits and becomes the standby.
+
+Interrupting the command does not end the promotion, and repeating it is safe. At a primary it does nothing, and exits with 0.")]
+pub struct PromoteArgs {
+    /// Which standby to promote, and how to print
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// Do not wait for the primary, and lose the commits that it has not uploaded
+    #[arg(long)]
+    pub force: bool,
+    /// End a planned switch that the primary has not accepted yet
+    #[arg(long, conflicts_with_all = ["force", "dry_run", "lease_grace", "min_version", "no_wait"])]
+    pub cancel: bool,
+    /// Only check whether the promotion is possible, and show what it may lose
+    #[arg(long)]
+    pub dry_run: bool,
+    /// How long no lease expires afterwards, so that its holder can move; from 0s to 1h, by default 30s
+    #[arg(long, value_name = "TIME", value_parser = time_or_zero)]
+    pub lease_grace: Option<Duration>,
+    /// Begin above this version, if the primary may have gone far beyond its backup
+    #[arg(long, value_name = "VERSION")]
+    pub min_version: Option<Version>,
+    /// Return once the promotion has begun; `plinth status` shows its progress
+    #[arg(long)]
+    pub no_wait: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+}
+
 const PROMOTE: &str = "/v1/standby/promote";
-const DEMOTE: &str = "/v1/standby/demote";
-const FENCE: &str = "/v1/standby/demote?fence=true";
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a gateway may take to learn of a request that the cluster has accepted.
 const PROPAGATION: Duration = Duration::from_secs(5);
-/// After this time without progress, the command reports what it waits for.
-const REPORT_AFTER: Duration = Duration::from_secs(15);
-/// After this time without progress, the command stops waiting.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes a standby the primary.
 pub(crate) fn promote(args: &PromoteArgs) -> ExitCode {
     run_promotion(args).map_or_else(failed, |()| ExitCode::SUCCESS)
-}
-
-/// Makes a primary that was replaced by force follow its successor.
-pub(crate) fn demote(args: &DemoteArgs) -> ExitCode {
-    run_demotion(args).map_or_else(failed, |()| ExitCode::SUCCESS)
-}
-
-fn print(ask: &AskArgs, document: &impl Serialize, text: &str) {
-    if ask.json { say(&json!(document)) } else { say(&text) }
-}
-
-fn read_role(ask: &AskArgs) -> Result<ClusterRole, Refused> {
-    insist(ask, ROLE, &Sent::Nothing)?.read()
 }
 
 fn run_promotion(args: &PromoteArgs) -> Result<(), Refused> {
@@ -165,127 +174,16 @@ fn await_promotion(ask: &AskArgs) -> Result<ClusterRole, Refused> {
     Ok(role)
 }
 
-fn run_demotion(args: &DemoteArgs) -> Result<(), Refused> {
-    let ask = &args.ask;
-    if args.fence {
-        let effect = "stop all writes at this cluster, until it is promoted again";
-        confirm(ask, args.confirm, || Ok(Some(effect.to_owned())))?;
-        let response = insist(ask, FENCE, &Sent::Idempotent(Method::POST))?;
-        print(
-            ask,
-            &response.document,
-            "this cluster refuses writes, and keeps its commits until `plinth demote`",
-        );
-        return Ok(());
-    }
-
-    let role = read_role(ask)?;
-    let Some(standby) = &role.standby else {
-        let why = "this cluster is a primary; run `plinth promote` at its standby, and this one steps down by itself. If it has missed a promotion, add --fence";
-        return Err(Refused::of_kind(ErrorKind::Refused, why.to_owned()));
-    };
-
-    // A primary that has just returned is still stepping down.
-    let has_own_commits = |state| matches!(state, StandbyState::Replaced | StandbyState::Demoting);
-    if !has_own_commits(standby.state) {
-        let text =
-            format!("there is nothing to discard; this cluster is a {}", standby_role(standby));
-        print(ask, &role, &text);
-        return Ok(());
-    }
-
-    let effect = "discard the commits that the new primary lacks";
-    confirm(ask, args.confirm, || Ok(Some(effect.to_owned())))?;
-
-    insist(ask, DEMOTE, &Sent::Idempotent(Method::POST))?;
-    let role = poll(ask, "demotion", has_own_commits)?;
-    let text = "this cluster now follows the new primary, and discards the commits which that lacks; `plinth status` shows the progress";
-    print(ask, &role, text);
-    Ok(())
-}
-
-fn role_now(ask: &AskArgs) -> Result<ClusterRole, Refused> {
-    exchange(ask, ROLE, &Sent::Nothing, ANSWER).and_then(Answer::read)
-}
-
-/// Reads the cluster's role until it is a primary, or a standby whose state is no longer pending. `change` names the
-/// request in messages.
-fn poll(
-    ask: &AskArgs,
-    change: &str,
-    mut is_pending: impl FnMut(StandbyState) -> bool,
-) -> Result<ClusterRole, Refused> {
-    let (mut version, mut advanced, mut has_reported) = (None, Instant::now(), false);
-    loop {
-        let obstacle = match role_now(ask) {
-            Ok(ClusterRole { standby: Some(standby), .. }) if is_pending(standby.state) => {
-                // A standby that catches up may take any time.
-                let reached = standby.point.map(|it| it.version);
-                if std::mem::replace(&mut version, reached) != reached {
-                    advanced = Instant::now();
-                }
-                obstacle(&standby)
-            }
-            Ok(role) => return Ok(role),
-            // A switch includes a recovery, during which requests fail in many ways.
-            Err(refused) => refused.message,
-        };
-
-        let waited = advanced.elapsed();
-        let report =
-            format!("the {change} has made no progress for {} s: {obstacle}", waited.as_secs());
-        if waited > TIMEOUT {
-            let message = format!("{report}\nhint: the cluster keeps trying; see `plinth status`");
-            return Err(Refused::of_kind(ErrorKind::UnknownOutcome, message));
-        }
-        if waited > REPORT_AFTER && !std::mem::replace(&mut has_reported, true) {
-            note!("plinth: {report}");
-        }
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
-}
-
-/// Describes what a standby waits for, and how an operator can end the wait.
-fn obstacle(standby: &StandbyStatus) -> String {
-    let is_planned = standby.state == StandbyState::Promoting && !standby.is_forced;
-    let cause = match &standby.error {
-        Some(error) => error.message.clone(),
-        None if is_planned => {
-            "the primary has not handed over, which needs its backup to be on".to_owned()
-        }
-        None => format!("this cluster is a {}", standby_role(standby)),
-    };
-
-    let remedy = "; `plinth promote --cancel` ends the switch, and `plinth promote --force` does not wait, but may lose the primary's last commits";
-    if is_planned { cause + remedy } else { cause }
-}
-
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
 
     use plinth_api::{ErrorCode, Problem};
-    use plinth_system_config::backup::Point;
-    use plinth_types::ClusterId;
     use serde_json::Value;
 
     use super::*;
     use crate::connection::request::tests::serve;
-
-    fn standby(state: StandbyState) -> StandbyStatus {
-        StandbyStatus {
-            state,
-            url: "s3://b".to_owned(),
-            primary: ClusterId(1),
-            point: Some(Point::default()),
-            behind_ms: 3_000,
-            percent: None,
-            is_forced: false,
-            gateway: None,
-            error: None,
-            warnings: Vec::new(),
-        }
-    }
+    use crate::shared::standby::tests::standby;
 
     /// Returns the role of a standby in this state, or of a primary.
     fn role(state: Option<StandbyState>) -> (u16, Value) {
@@ -327,13 +225,5 @@ mod tests {
         let promotion_warnings = vec!["not fenced".to_owned()];
         let role = ClusterRole { promotion_warnings, ..ClusterRole::default() };
         assert!(result_of_promotion(&role, true).contains("\nwarning: not fenced"));
-    }
-
-    #[test]
-    fn only_a_planned_promotion_that_waits_names_force() {
-        let planned = standby(StandbyState::Promoting);
-        assert!(obstacle(&planned).contains("--force"));
-        assert!(!obstacle(&StandbyStatus { is_forced: true, ..planned }).contains("--force"));
-        assert!(!obstacle(&standby(StandbyState::Replaced)).contains("--force"));
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Args;
 use plinth_api::ErrorCode;
 use plinth_api::coordinator::{
     CARRY_OUT, CarryOut, Loss, NODES, Nodes, RECOVERY_PLAN, RecoveryPlan,
@@ -11,13 +12,33 @@ use plinth_api::coordinator::{
 use plinth_types::NodeId;
 use serde_json::{Value, json};
 
-use super::shards::{TTL_KEYS_ADVICE, quoted, restore_command};
-use super::status;
-use crate::cli::RecoverArgs;
 use crate::connection::confirm::confirm;
 use crate::connection::request::{Refused, failed, request};
+use crate::flags::{AskArgs, ConfirmArgs};
+use crate::output::backups::{TTL_KEYS_ADVICE, restore_command};
+use crate::output::cells::quoted;
 use crate::output::{FAILURE, say};
 use crate::shared::document;
+
+/// The flags of `plinth recover`.
+#[derive(Args, Clone, Debug)]
+pub struct RecoverArgs {
+    /// Which cluster to ask, and how to print
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// Only show the plan and its risks, which is the default
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Apply the plan with this id, unless it has changed
+    #[arg(long, value_name = "ID", conflicts_with = "dry_run")]
+    pub plan: Option<String>,
+    /// Nodes that are gone for good, separated by commas. Shards that only they hold are given up
+    #[arg(long, value_delimiter = ',', value_name = "NODES")]
+    pub without: Vec<NodeId>,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+}
 
 /// How long the plan may take to be drawn up.
 const PLANNING: Duration = Duration::from_secs(20);
@@ -49,7 +70,7 @@ fn check_nodes_are_known(args: &RecoverArgs) -> Result<(), Refused> {
         return Ok(());
     }
     // Coordinators that have lost the configuration know no names, and that must not prevent a recovery.
-    let Some(census) = status::census(&args.ask) else { return Ok(()) };
+    let Some(census) = document::census(&args.ask) else { return Ok(()) };
     let Some(Nodes { ordered, .. }) = document::ask(&args.ask, NODES.path) else { return Ok(()) };
     // The census omits the nodes that are drained or removed.
     let known: BTreeSet<&str> =

@@ -1,23 +1,79 @@
 //! `plinth restore`.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use plinth_api::backup::{JobStatus, KeyCounts, PlannedRestore, RestoreRequest};
+use clap::Args;
+use plinth_api::backup::{JobStatus, PlannedRestore, RestoreRequest, TtlKeys};
 use plinth_backup::{At, mistakes};
 use plinth_types::{Key, KeyRange};
 use serde_json::json;
 
-use super::backup::{Select, cancel, exit, follow, named, print, send, unless_cancelled};
 use crate::connection::bucket::describe;
 use crate::connection::confirm::{confirm, confirm_even_in_scripts};
 use crate::connection::request::{Refused, Sent};
-use crate::flags::{AskArgs, RestoreArgs};
+use crate::flags::backup::point;
+use crate::flags::{AskArgs, ConfirmArgs, JobArgs};
+use crate::output::backups::describe_keys;
 use crate::output::escapes::unescape;
 use crate::output::{FAILURE, USAGE, note};
+use crate::shared::backup_jobs::{
+    Select, cancel, exit, follow, named, print, send, unless_cancelled,
+};
 use crate::signals::on_interrupt;
+
+/// The flags of `plinth restore`.
+#[derive(Args, Clone, Debug)]
+pub struct RestoreArgs {
+    /// Which cluster to restore into.
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// Keys to restore. For a whole new cluster, use `plinth up --from` or `plinth init --from`
+    #[arg(long, value_name = "PREFIX", required_unless_present_any = ["cancel", "all", "from", "to"])]
+    pub prefix: Option<OsString>,
+    /// Restore all keys. --overwrite needs this flag whenever it replaces every key of the cluster
+    #[arg(long, conflicts_with_all = ["from", "to"])]
+    pub all: bool,
+    /// Prefix that replaces --prefix in the restored keys
+    #[arg(long, value_name = "PREFIX")]
+    pub into: Option<OsString>,
+    /// Restore only the keys from this one on. The backup is the argument BACKUP
+    #[arg(long, value_name = "KEY", conflicts_with = "into")]
+    pub from: Option<OsString>,
+    /// Restore only the keys before this one
+    #[arg(long, value_name = "KEY", conflicts_with = "into")]
+    pub to: Option<OsString>,
+    /// Interpret \xNN in the prefixes and keys as a byte
+    #[arg(long, short)]
+    pub escaped: bool,
+    /// Replace the target's keys, and delete those that the backup lacks
+    #[arg(long)]
+    pub overwrite: bool,
+    /// Keys that had a TTL: `restore` them with the time they had left, or `skip` them; by default only those that the target has too are restored
+    #[arg(long, value_name = "CHOICE", value_parser = ttl_keys)]
+    pub ttl_keys: Option<TtlKeys>,
+    /// Version, or time with a zone such as '2026-12-25 09:30Z'; defaults to the newest state
+    #[arg(long, value_name = "POINT", value_parser = point)]
+    pub at: Option<At>,
+    /// Timeline to restore, if several cover the point or unrelated clusters share the backup
+    #[arg(long, value_name = "ID")]
+    pub timeline: Option<String>,
+    /// Only count the keys that would be restored, replaced, deleted and left out
+    #[arg(long, conflicts_with = "cancel")]
+    pub dry_run: bool,
+    /// Whether to ask.
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+    /// The backup, and whether to wait.
+    #[command(flatten)]
+    pub job: JobArgs,
+}
+
+fn ttl_keys(text: &str) -> Result<TtlKeys, &'static str> {
+    serde_json::from_value(text.into()).map_err(|_| "expected restore or skip")
+}
 
 const PATH: &str = "/v1/backup/restore";
 
@@ -205,14 +261,4 @@ fn wait(ask: &AskArgs, id: &str, select: Select) -> Result<JobStatus, Refused> {
         "failed" => Err(Refused::new(FAILURE, job.problems.join("\n"))),
         _ => Ok(job),
     }
-}
-
-pub(crate) fn describe_keys(keys: KeyCounts) -> String {
-    let KeyCounts { restored, with_ttl, replaced, deleted, left_out } = keys;
-    let noun = if restored == 1 { "key" } else { "keys" };
-    let ttl = if with_ttl > 0 { format!(" ({with_ttl} with a TTL)") } else { String::new() };
-    let why = if left_out > 0 { " because of a TTL" } else { "" };
-    format!(
-        "{restored} {noun}{ttl}; {replaced} replaced, {deleted} deleted, {left_out} left out{why}"
-    )
 }

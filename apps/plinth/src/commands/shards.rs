@@ -1,27 +1,84 @@
 //! `plinth shards`: lists shards, and gives orders about them.
 
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::ExitCode;
 
+use clap::{Args, Subcommand};
 use plinth_api::backup::BackupStatus;
 use plinth_api::config::PatchState;
 use plinth_api::shards::{
     ABANDON, AbandonShard, Boundaries, LIST, MERGE, MOVE, MoveShard, PAUSE, RESUME, SPLIT, Shard,
     ShardMove, Shards, ShardsChanged,
 };
-use plinth_types::{Key, Tag};
+use plinth_types::{Key, NodeId, Tag};
 use serde_json::json;
 
-use crate::cli::shards::{BoundaryArgs, ShardsAction, ShardsArgs};
 use crate::connection::confirm::confirm_even_in_scripts;
 use crate::connection::request::{Refused, Sent, exchange, failed};
 use crate::flags::{AskArgs, ConfirmArgs};
-use crate::output::escapes::{escape, unescape};
+use crate::output::backups::{TTL_KEYS_ADVICE, restore_command};
+use crate::output::cells::quoted;
+use crate::output::escapes::unescape;
 use crate::output::{ErrorKind, USAGE, listing, say, size};
 use crate::shared::change::CHANGE;
 
-pub(super) const TTL_KEYS_ADVICE: &str =
-    "A restore leaves out keys that had a TTL, unless you add `--ttl-keys restore`.";
+/// The flags of `plinth shards`.
+#[derive(Args, Clone, Debug)]
+pub struct ShardsArgs {
+    /// Which cluster to ask
+    #[command(flatten)]
+    pub ask: AskArgs,
+    /// What to do; without it, the shards are listed
+    #[command(subcommand)]
+    pub action: Option<ShardsAction>,
+}
+
+/// An operation on shards.
+#[derive(Clone, Debug, Subcommand)]
+pub enum ShardsAction {
+    /// Lists the shards with their sizes, load, nodes and moves
+    List,
+    /// Makes a shard begin at each key. Ends the epoch
+    Split(BoundaryArgs),
+    /// Merges the shard that begins at each key with the one before it. Ends the epoch
+    Merge(BoundaryArgs),
+    /// Moves one copy of a shard to another node
+    Move {
+        /// The shard's number
+        shard: u32,
+        /// Node that gives up its copy
+        #[arg(long, value_name = "NODE")]
+        from: NodeId,
+        /// Node that receives a copy
+        #[arg(long, value_name = "NODE")]
+        to: NodeId,
+    },
+    /// Pauses automatic splits, merges and balancing. Repairs and drains continue
+    Pause,
+    /// Resumes automatic splits, merges and balancing
+    Resume,
+    /// Replaces a shard that has lost all its copies with an empty one. A script must add --yes
+    Abandon {
+        /// The shard's number
+        shard: u32,
+        /// Whether to ask.
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+}
+
+/// The keys of a split or merge.
+#[derive(Args, Clone, Debug)]
+pub struct BoundaryArgs {
+    /// First key of a shard
+    #[arg(required = true, value_name = "KEY")]
+    pub keys: Vec<OsString>,
+    /// Interpret \xNN in the keys as a byte
+    #[arg(long, short)]
+    pub escaped: bool,
+}
+
 const SERVICE_KEYS_LOST: &str =
     "all leases and idempotency keys are lost, and keys that had a lease no longer expire";
 
@@ -137,21 +194,6 @@ fn confirm_abandon(
 
     let done = format!("shard {tag} is abandoned: {effect}.{remedy}");
     order(ask, ABANDON.path, &Sent::Post(&json!(AbandonShard { shard: tag })), &done)
-}
-
-/// Returns the command that restores a range of keys from the continuous backup.
-pub(super) fn restore_command(from: &Key, to: Option<&Key>) -> String {
-    if from.as_bytes().is_empty() && to.is_none() {
-        return "plinth restore --all".to_owned();
-    }
-
-    let to = to.map(|to| format!(" --to {}", quoted(to)));
-    format!("plinth restore -e --from {}{}", quoted(from), to.unwrap_or_default())
-}
-
-/// Formats a key for a shell, in the form that `-e` reads.
-pub(super) fn quoted(key: &Key) -> String {
-    format!("'{}'", escape(key.as_bytes()).replace('\'', "\\x27"))
 }
 
 fn end(shard: &Shard) -> String {

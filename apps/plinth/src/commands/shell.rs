@@ -8,16 +8,25 @@ mod session;
 
 use std::process::ExitCode;
 
+use clap::Args;
 use plinth_api::gateway::ReadResult;
 use plinth_types::{Key, Value};
 
 use self::command::{COMMANDS, Command, parse};
 use self::input::Input;
 use self::session::Session;
-use crate::cli::ShellArgs;
 use crate::connection::request::{Refused, failed};
+use crate::flags::AskArgs;
 use crate::output::escapes::escape;
 use crate::output::{FAILURE, USAGE, fail, has_failed, note, say};
+
+/// The flags of `plinth shell`.
+#[derive(Args, Clone, Debug)]
+pub struct ShellArgs {
+    /// Which cluster to ask
+    #[command(flatten)]
+    pub ask: AskArgs,
+}
 
 /// Carries out lines until they end. What a pipe or a file says ends with the first line that fails.
 pub(crate) fn shell(args: &ShellArgs) -> ExitCode {

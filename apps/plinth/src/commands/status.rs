@@ -1,28 +1,23 @@
-//! `plinth status`, `plinth nodes` and `plinth members`. All three work during an outage.
+//! `plinth status`: the cluster's health, problems and load. The command works during an outage.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use plinth_api::ErrorCode;
 use plinth_api::backup::BackupStatus;
-use plinth_api::coordinator::{
-    ClusterHealth, HEALTH, MEMBERS, NODES, Nodes, RECOVERIES, Recoveries,
-};
+use plinth_api::coordinator::{ClusterHealth, HEALTH, NODES, Nodes, RECOVERIES, Recoveries};
 use plinth_api::diagnosis::{Census, Finding, NodeReleases, TRAFFIC, Traffic};
-use plinth_api::director::{LiveLayout, ServiceDisk};
+use plinth_api::director::ServiceDisk;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::space::{ClusterSpace, StorageSpace};
 use plinth_api::standby::{ClusterRole, StandbyState};
 use plinth_runtime::Runtime;
-use plinth_types::ServiceRef;
-use serde::Deserialize;
+use serde::Deserialize as _;
 
-use super::check::describe_size;
-use super::nodes;
-use crate::connection::request::{ANSWER, Answer, Sent, exchange, failed, request};
+use crate::connection::request::{ANSWER, failed, request};
 use crate::flags::AskArgs;
-use crate::output::{backups, columns, duration, listing, note, say, size, standby_role};
-use crate::shared::document::{self, ask};
+use crate::output::cells::describe_size;
+use crate::output::{backups, columns, duration, say, size, standby_role};
+use crate::shared::document::{self, ask, is_down};
 
 /// Prints the cluster's health, its problems and its main figures.
 pub(crate) fn status(args: &AskArgs) -> ExitCode {
@@ -57,61 +52,6 @@ pub(crate) fn status(args: &AskArgs) -> ExitCode {
     };
     say(&columns(seen.problems().into_iter().chain(seen.figures()).chain(seen.services())));
     ExitCode::SUCCESS
-}
-
-/// Prints the nodes, including those that are down.
-pub(crate) fn nodes(args: &AskArgs) -> ExitCode {
-    document::show(args, NODES.path, |document| {
-        nodes::nodes(document, &census(args).unwrap_or_default().down)
-    })
-}
-
-/// Prints the coordinators. Without a majority the list cannot be confirmed, so the last known one is printed.
-pub(crate) fn members(args: &AskArgs) -> ExitCode {
-    if args.json {
-        return document::show(args, MEMBERS.path, |_| None);
-    }
-    match exchange(args, MEMBERS.path, &Sent::Nothing, ANSWER) {
-        Ok(Answer { document, .. }) => {
-            say(&nodes::members(&document).unwrap_or_else(|| document::table(&document)));
-        }
-        Err(refused) => {
-            let known = refused.is(ErrorCode::NoQuorum).then(|| last_known_members(args));
-            let Some(known) = known.flatten() else { return failed(refused) };
-            note!("warning: no majority of the coordinators responds; this list may be outdated");
-            say(&known);
-        }
-    }
-    ExitCode::SUCCESS
-}
-
-/// Lists the coordinators of the gateway's last layout or, if it has started during the outage, of any coordinator's status.
-fn last_known_members(args: &AskArgs) -> Option<String> {
-    let members: Vec<(ServiceRef, Option<String>)> = match ask::<LiveLayout>(args, "/v1/layout") {
-        Some(live) => {
-            let members = live.recorded.config.coordinators.into_iter();
-            members.map(|member| (member.service, member.address)).collect()
-        }
-        None => {
-            let members = ask::<ClusterStatus>(args, "/v1/status")?.coordinator?.members;
-            members.into_iter().map(|service| (service, None)).collect()
-        }
-    };
-    let census = census(args).unwrap_or_default();
-    let rows = members.iter().map(|(service, address)| {
-        let state = if is_down(&census, service) { "down" } else { "member" };
-        [service.to_string(), address.as_deref().unwrap_or("-").to_owned(), state.to_owned()]
-    });
-    (!members.is_empty()).then(|| listing(["coordinator", "address", "state"], rows))
-}
-
-fn is_down(census: &Census, service: &ServiceRef) -> bool {
-    census.down.contains(&service.node) || census.stopped.contains(service)
-}
-
-/// Returns none if no coordinator that has a configuration responds.
-pub(super) fn census(args: &AskArgs) -> Option<Census> {
-    ask::<ClusterHealth>(args, HEALTH.path)?.census
 }
 
 /// Returns one line for each combination of releases, with the nodes that run it.

@@ -1,69 +1,37 @@
-//! `plinth slow` and `plinth top`.
+//! `plinth top`: the busiest prefixes, keys and users.
 
-use std::collections::BTreeMap;
+use std::ffi::OsString;
 
-use plinth_api::activity::{
-    AccessRates, MissingGateway, SLOW_REQUESTS, SlowRequests, TOP, Top, TopKey,
-};
-use plinth_types::Key;
+use clap::{Args, value_parser};
+use plinth_api::activity::{AccessRates, TOP, Top, TopKey};
 use serde_json::json;
 
-use crate::cli::reports::{SlowArgs, TopArgs};
-use crate::output::cells::{self, milliseconds, optional, text};
-use crate::output::{duration, listing, note, say};
-use crate::shared::reports::Query;
-use crate::shared::stop::{Stop, require_complete};
+use crate::flags::KeyArgs;
+use crate::flags::durations::seconds;
+use crate::flags::keys::non_empty;
+use crate::output::cells::{self, key_or_range, text};
+use crate::output::{listing, say};
+use crate::shared::reports::{Query, note_redaction, require_all_gateways};
+use crate::shared::stop::Stop;
 
-/// Prints the most recent slow requests.
-pub(crate) fn slow(args: &SlowArgs) -> Result<(), Stop> {
-    let query = Query::new(SLOW_REQUESTS.path).with("limit", Some(args.limit));
-    let slow: SlowRequests = query.fetch(&args.ask)?;
-
-    if args.ask.json {
-        say(&json!(slow));
-    } else {
-        say(&describe_slow(&slow));
-        note_redaction(slow.redacted);
-    }
-    require_all_gateways(&slow.missing)
-}
-
-fn describe_slow(SlowRequests { threshold_ms, requests, .. }: &SlowRequests) -> String {
-    if requests.is_empty() {
-        return format!("no recent request took {threshold_ms} ms or longer");
-    }
-
-    let rows = requests.iter().map(|request| {
-        [
-            duration(request.age_ms / 1_000),
-            milliseconds(request.duration_ms),
-            text(&request.stage),
-            text(&request.operation),
-            text(&request.outcome),
-            optional(request.user.as_deref()),
-            optional(request.client.as_deref()),
-            request.gateway.node.to_string(),
-            request
-                .key
-                .as_ref()
-                .map_or_else(|| optional(None), |key| key_or_range(key, request.range)),
-        ]
-    });
-    let header = ["AGO", "TOOK", "STAGE", "OPERATION", "OUTCOME", "USER", "CLIENT", "NODE", "KEY"];
-    let mut lines = vec![listing(header, rows), String::new()];
-
-    let stages = requests.iter().filter_map(|request| request.stages.first());
-    let legend: BTreeMap<_, _> = stages.map(|it| (&it.stage, &it.description)).collect();
-    lines.extend(legend.iter().map(|(stage, meaning)| text(&format!("{stage}: {meaning}"))));
-
-    // A link in every row would be wider than the rest of the table.
-    let traced = requests
-        .iter()
-        .filter_map(|it| Some((it.duration_ms, it.trace_url.as_ref().or(it.trace_id.as_ref())?)));
-    if let Some((ms, trace)) = traced.max() {
-        lines.push(format!("slowest trace ({}): {}", milliseconds(ms), text(trace)));
-    }
-    lines.join("\n")
+/// The flags of `plinth top`.
+#[derive(Args, Clone, Debug)]
+pub struct TopArgs {
+    /// Which cluster to ask, and how to parse the prefix
+    #[command(flatten)]
+    pub common: KeyArgs,
+    /// Count only the keys with this prefix
+    #[arg(value_parser = non_empty())]
+    pub prefix: Option<OsString>,
+    /// The rate to rank by; total is the sum of reads and writes
+    #[arg(long, value_name = "RATE", default_value = "total", value_parser = ["total", "reads", "writes", "conflicts"])]
+    pub by: String,
+    /// Average over this many recent seconds, from 5 to 60
+    #[arg(long, default_value_t = 30, value_parser = seconds(5..=60))]
+    pub seconds: u64,
+    /// Maximum number of rows in each table
+    #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = value_parser!(u32).range(1..=500))]
+    pub limit: u32,
 }
 
 /// Prints the busiest prefixes, keys and users.
@@ -120,22 +88,4 @@ fn rate_row(rates: &AccessRates, name: String) -> [String; 4] {
         if rate > 0.0 && rate < 10.0 { format!("{rate:.2}") } else { format!("{rate:.0}") }
     };
     [rate(rates.reads), rate(rates.writes), rate(rates.conflicts), name]
-}
-
-fn key_or_range(key: &Key, is_range: bool) -> String {
-    cells::key(key) + if is_range { "*" } else { "" }
-}
-
-fn require_all_gateways(missing: &[MissingGateway]) -> Result<(), Stop> {
-    require_complete(missing.iter().map(|MissingGateway { gateway, reason }| {
-        format!("the requests of {} are missing: {}", text(gateway), text(reason))
-    }))
-}
-
-fn note_redaction(is_redacted: bool) {
-    if is_redacted {
-        note!(
-            "plinth: keys that you may not read and other users are hidden; the administrator's token shows them"
-        );
-    }
 }

@@ -1,10 +1,10 @@
 //! `plinth up`: a cluster on this machine, every service a process of its own.
 
-pub(crate) mod detach;
-pub(crate) mod etcd_settings;
+mod detach;
+mod etcd_settings;
+pub(crate) mod flags;
 mod foremen;
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,19 @@ use plinth_trace_store::Jaeger;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::etcd_settings::EtcdSettings;
+use self::flags::UpArgs;
 use self::foremen::Foremen;
 use crate::connection::bucket::{Source, show_plan};
-use crate::files::data_dir;
-use crate::flags::UpArgs;
+use crate::files::{certificates, data_dir};
+use crate::flags::StartArgs;
 use crate::launch::local_cluster::last_upload::finish_backup;
+use crate::launch::local_cluster::prepare::{
+    Prepared, hold_directory_until_exit, prepare, record_url,
+};
 use crate::launch::local_cluster::progress::Voice;
 use crate::launch::local_cluster::ready::wait;
-use crate::launch::local_cluster::{exclusive, prepare};
+use crate::launch::local_cluster::{exclusive, start_jaeger};
 use crate::{output, signals};
 
 /// Starts a cluster and runs until it is asked to stop.
@@ -42,7 +47,7 @@ pub(crate) fn up(disk: &dyn Disk, args: &UpArgs) -> ExitCode {
         Err(error) => return output::failure(&error.into()),
     };
     let started = Instant::now();
-    let prepared = match prepare::for_up(disk, args, source.as_ref(), &Runtime::real()) {
+    let prepared = match prepare_up(disk, args, source.as_ref(), &Runtime::real()) {
         Ok(prepared) => prepared,
         Err(error) => return voice.error(output::USAGE, &error),
     };
@@ -66,14 +71,14 @@ pub(crate) fn up(disk: &dyn Disk, args: &UpArgs) -> ExitCode {
 
 async fn run(
     args: &UpArgs,
-    prepared: prepare::Prepared,
+    prepared: Prepared,
     started: Instant,
     voice: &Voice,
 ) -> anyhow::Result<()> {
     let (stop, mut stopped) = watch::channel(false);
     signals::stop_on_signals(stop).context("cannot install signal handlers")?;
-    let prepare::Prepared { cluster, jaeger_port, lock } = prepared;
-    let _lock = prepare::hold_directory_until_exit(lock);
+    let Prepared { cluster, jaeger_port, lock } = prepared;
+    let _lock = hold_directory_until_exit(lock);
     let cluster = Arc::new(cluster);
     exclusive::check(&cluster).await?;
 
@@ -111,17 +116,38 @@ async fn run(
     outcome
 }
 
-/// Starts the trace store, unless traces go elsewhere.
-pub(crate) async fn start_jaeger(
-    otlp: &Option<String>,
-    port: Option<u16>,
-    data_dir: &Path,
-) -> anyhow::Result<Option<Jaeger>> {
-    let (None, Some(port)) = (otlp, port) else { return Ok(None) };
-    let kept = data_dir.join("recovery-traces");
+/// Prepares for `plinth up`.
+///
+/// # Errors
+/// What is wrong with the flags or the directory, and what to do.
+fn prepare_up(
+    disk: &dyn Disk,
+    args: &UpArgs,
+    source: Option<&Source>,
+    runtime: &Runtime,
+) -> anyhow::Result<Prepared> {
     let jaeger =
-        plinth_trace_store::serve(&Runtime::real(), &format!("127.0.0.1:{port}"), Some(kept))
-            .await
-            .with_context(|| format!("the trace store can't listen at port {port}"))?;
-    Ok(Some(jaeger))
+        (args.start.telemetry.otlp.is_none() && !args.no_jaeger).then_some(args.jaeger_port);
+    let has_tls = args.tls || data_dir::tls_path(&args.data_dir).exists();
+    let etcd = EtcdSettings::resolve(args, has_tls)?;
+    // A running cluster has the port itself, and is reported below.
+    if !data_dir::runs(&args.data_dir) {
+        etcd.check_port()?;
+    }
+    let start = StartArgs { etcd_port: etcd.port, ..args.start.clone() };
+    let mut prepared = prepare(disk, &args.data_dir, &start, jaeger, source, runtime)?;
+    let cluster = &mut prepared.cluster;
+    etcd.save(&cluster.data_dir)?;
+    cluster.has_log_files = true;
+    cluster.etcd_client_ca = etcd.client_ca;
+    cluster.etcd_client_crl = etcd.client_crl;
+    cluster.limits.etcd = etcd.options;
+    if has_tls {
+        let tls = data_dir::tls_path(&cluster.data_dir);
+        let file = &cluster.file;
+        certificates::make(&tls, Some(file), &file.initial_nodes, &[], runtime)?;
+        cluster.tls = Some(tls);
+    }
+    record_url(cluster)?;
+    Ok(prepared)
 }

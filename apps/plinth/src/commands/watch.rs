@@ -1,8 +1,10 @@
 //! `plinth watch`: the values of a key, or the changes of a prefix, as they come. It goes on where a gateway ends.
 
+use std::ffi::OsString;
 use std::io::Write as _;
 use std::time::Duration;
 
+use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use plinth_api::gateway::{RangeChanges, WatchEvent, WatchedChange};
 use plinth_api::storage::OLDEST_VERSION;
@@ -12,12 +14,35 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::connection::request::{EventSource, Refused, Streamed};
-use crate::flags::{KeyArgs, WatchArgs};
+use crate::flags::KeyArgs;
 use crate::output::escapes::escape;
 use crate::output::{FAILURE, note};
 use crate::shared::arguments::bytes_of;
 use crate::shared::keys::{Output, end_of, watch_path_of};
 use crate::shared::stop::Stop;
+
+/// The flags of `plinth watch`.
+#[derive(Args, Clone, Debug)]
+pub struct WatchArgs {
+    /// As for all
+    #[command(flatten)]
+    pub common: KeyArgs,
+    /// The key, or the prefix with --prefix
+    #[arg(required_unless_present = "all", default_value = "", hide_default_value = true)]
+    pub key: OsString,
+    /// Print every future change to the keys with this prefix
+    #[arg(long, default_value_if("all", "true", "true"))]
+    pub prefix: bool,
+    /// Print every future change to any key
+    #[arg(long, conflicts_with_all = ["key", "prefix"])]
+    pub all: bool,
+    /// Print every change after this version, including past ones, instead of starting at the present
+    #[arg(long, value_name = "VERSION")]
+    pub after: Option<Version>,
+    /// Exit after this many values, including the current one. With 1, wait until the key has a value
+    #[arg(long, value_name = "VALUES", value_parser = clap::value_parser!(u64).range(1..))]
+    pub count: Option<u64>,
+}
 
 /// The pause before a watch that was cut off is begun again.
 const AGAIN: Duration = Duration::from_millis(500);

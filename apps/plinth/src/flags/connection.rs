@@ -6,35 +6,13 @@ use clap::Args;
 use plinth_types::ClusterId;
 use tokio::time::Instant;
 
-use super::durations::seconds;
-
 /// The help's heading for the flags that select a cluster and the credentials for it.
-pub(super) const CONNECTION: &str = "Connection";
+pub(crate) const CONNECTION: &str = "Connection";
 /// The help's heading for the flags that choose the form of results and errors.
 const OUTPUT: &str = "Output";
 
 /// The default of `--url`, unless a local cluster runs. It has no scheme, so that `--ca` selects HTTPS.
 pub(crate) const GATEWAY: &str = "127.0.0.1:4000";
-
-/// The flags of `plinth health`.
-#[derive(Args, Clone, Debug)]
-pub struct HealthArgs {
-    /// Address of the service
-    #[arg(long, value_name = "URL", default_value = GATEWAY, env = "PLINTH_URL", help_heading = CONNECTION)]
-    pub url: String,
-    /// Id of the intended cluster. A service of any other cluster counts as not ready
-    #[arg(long, value_name = "ID", env = "PLINTH_CLUSTER_ID", help_heading = CONNECTION)]
-    pub cluster_id: Option<ClusterId>,
-    /// PEM file with the trusted certificate authorities
-    #[arg(long, value_name = "FILE", env = "PLINTH_CA", help_heading = CONNECTION)]
-    pub ca: Option<PathBuf>,
-    /// Directory with a node's certificate, for services that require one
-    #[arg(long, value_name = "DIR", env = "PLINTH_TLS_DIR", help_heading = CONNECTION)]
-    pub tls_dir: Option<PathBuf>,
-    /// How long to wait for a response
-    #[arg(long, value_name = "TIME", default_value_t = 2, value_parser = seconds(1..=60))]
-    pub timeout: u64,
-}
 
 /// The flags of the commands that ask a cluster.
 #[derive(Args, Clone, Debug, Default)]

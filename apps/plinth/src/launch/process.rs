@@ -8,7 +8,7 @@ use std::time::Duration;
 use plinth_foreman::ballast;
 use plinth_node::launch::Launch;
 use plinth_node::limits::COLD_START_WAIT;
-use plinth_node::roster::{self, World};
+use plinth_node::roster::World;
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::Exit;
 use plinth_store::Disk;
@@ -21,7 +21,7 @@ use super::resources::Resources;
 use super::temporary::refuse_start;
 use super::worker_logs::Forwarding;
 use super::{privacy, settings};
-use crate::flags::{EtcdArgs, GatewayArgs, LogFormat, ServiceArgs, TelemetryArgs};
+use crate::flags::{EtcdArgs, LogFormat, ServiceArgs, TelemetryArgs};
 use crate::output::{failure, usage, with_sources};
 use crate::signals::stop_on_signals;
 
@@ -105,25 +105,6 @@ impl Threads {
         }
         builder.enable_all().thread_stack_size(STACK).build()
     }
-}
-
-/// Runs a service, but a foreman or gateway, as this process.
-pub(crate) fn run(disk: MakeDisk, kind: ServiceKind, args: &ServiceArgs) -> ExitCode {
-    let threads = match kind {
-        ServiceKind::Storage => Threads::Several(Resources::of(args.resources, 1).threads),
-        _ => Threads::One,
-    };
-    run_with(disk, kind, args, &EtcdArgs::default(), threads, roster::run)
-}
-
-/// Runs a gateway as this process.
-pub(crate) fn run_gateway(disk: MakeDisk, args: &GatewayArgs) -> ExitCode {
-    let threads = Threads::Several(Resources::of(args.service.resources, 1).threads);
-    run_with(disk, ServiceKind::Gateway, &args.service, &args.etcd, threads, |mut world, launch| {
-        world.tuning.gateway.flags = args.limits.chosen();
-        world.tuning.expects_users = args.expects_users;
-        roster::run(world, launch)
-    })
 }
 
 /// Runs whatever is made of a launch as this process.

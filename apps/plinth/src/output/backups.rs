@@ -1,12 +1,13 @@
-//! Formats the status and the timelines of backups.
+//! Formats the status and the timelines of backups, and the results of and advice on restores.
 
-use plinth_api::backup::{BackupStatus, ContinuousStatus, JobStatus, TimelineSummary};
+use plinth_api::backup::{BackupStatus, ContinuousStatus, JobStatus, KeyCounts, TimelineSummary};
 use plinth_api::standby::StandbyStatus;
 use plinth_backup::{format_point, format_time};
 use plinth_system_config::backup::{Location, Point};
+use plinth_types::Key;
 
+use super::cells::quoted;
 use super::{columns, listing, size, standby_role};
-use crate::commands::restore;
 
 /// Returns the backup's line in `plinth status`.
 pub(crate) fn summary(status: &BackupStatus) -> String {
@@ -122,7 +123,7 @@ fn describe_job(job: &JobStatus) -> Vec<String> {
     let first =
         format!("{}{percent}: {}, {} rows, {}", job.state, job.url, job.rows, size(job.bytes))
             + &job_encryption(job);
-    let keys = job.keys.map(restore::describe_keys);
+    let keys = job.keys.map(describe_keys);
     let error = job.error.iter().map(|error| &error.message);
     let problems = keys.iter().chain(error).chain(&job.problems).chain(&job.warnings);
     std::iter::once(first).chain(problems.cloned()).collect()
@@ -181,4 +182,27 @@ pub(crate) fn timelines(timelines: &[TimelineSummary]) -> String {
         timelines.iter().flat_map(|it| &it.problems).map(|problem| format!("problem: {problem}")),
     );
     lines.join("\n")
+}
+
+pub(crate) fn describe_keys(keys: KeyCounts) -> String {
+    let KeyCounts { restored, with_ttl, replaced, deleted, left_out } = keys;
+    let noun = if restored == 1 { "key" } else { "keys" };
+    let ttl = if with_ttl > 0 { format!(" ({with_ttl} with a TTL)") } else { String::new() };
+    let why = if left_out > 0 { " because of a TTL" } else { "" };
+    format!(
+        "{restored} {noun}{ttl}; {replaced} replaced, {deleted} deleted, {left_out} left out{why}"
+    )
+}
+
+pub(crate) const TTL_KEYS_ADVICE: &str =
+    "A restore leaves out keys that had a TTL, unless you add `--ttl-keys restore`.";
+
+/// Returns the command that restores a range of keys from the continuous backup.
+pub(crate) fn restore_command(from: &Key, to: Option<&Key>) -> String {
+    if from.as_bytes().is_empty() && to.is_none() {
+        return "plinth restore --all".to_owned();
+    }
+
+    let to = to.map(|to| format!(" --to {}", quoted(to)));
+    format!("plinth restore -e --from {}{}", quoted(from), to.unwrap_or_default())
 }

@@ -1,7 +1,10 @@
-//! Fetches a JSON document from the cluster and prints it.
+//! Fetches JSON documents about the cluster's state, and prints them.
 
 use std::process::ExitCode;
 
+use plinth_api::coordinator::{ClusterHealth, HEALTH};
+use plinth_api::diagnosis::Census;
+use plinth_types::ServiceRef;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -60,6 +63,15 @@ fn collect(value: &Value, path: String, facts: &mut Vec<(String, String)>) {
 pub(crate) fn ask<T: for<'a> Deserialize<'a>>(args: &AskArgs, path: &str) -> Option<T> {
     let document: Value = request(args, path, None, ANSWER).ok()?;
     T::deserialize(document).ok()
+}
+
+/// Returns none if no coordinator that has a configuration responds.
+pub(crate) fn census(args: &AskArgs) -> Option<Census> {
+    ask::<ClusterHealth>(args, HEALTH.path)?.census
+}
+
+pub(crate) fn is_down(census: &Census, service: &ServiceRef) -> bool {
+    census.down.contains(&service.node) || census.stopped.contains(service)
 }
 
 #[cfg(test)]

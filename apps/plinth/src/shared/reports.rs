@@ -1,14 +1,17 @@
-//! Requests a report from a gateway.
+//! Requests a report from a gateway, and points out what the report lacks.
 
 use std::ffi::OsStr;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use plinth_api::activity::MissingGateway;
 use serde::de::DeserializeOwned;
 
 use super::arguments::bytes_of;
-use super::stop::Stop;
+use super::stop::{Stop, require_complete};
 use crate::connection::request::{Refused, Sent, insist};
 use crate::flags::{AskArgs, KeyArgs};
+use crate::output::cells::text;
+use crate::output::note;
 
 /// The most events or leases that a gateway returns at a time.
 pub(crate) const PAGE_ROWS: usize = 1_000;
@@ -50,5 +53,19 @@ impl Query {
     pub(crate) fn fetch<T: DeserializeOwned>(&self, ask: &AskArgs) -> Result<T, Refused> {
         let path = format!("{}?{}", self.path, self.parameters.join("&"));
         insist(ask, &path, &Sent::Nothing)?.read()
+    }
+}
+
+pub(crate) fn require_all_gateways(missing: &[MissingGateway]) -> Result<(), Stop> {
+    require_complete(missing.iter().map(|MissingGateway { gateway, reason }| {
+        format!("the requests of {} are missing: {}", text(gateway), text(reason))
+    }))
+}
+
+pub(crate) fn note_redaction(is_redacted: bool) {
+    if is_redacted {
+        note!(
+            "plinth: keys that you may not read and other users are hidden; the administrator's token shows them"
+        );
     }
 }

@@ -1,47 +1,19 @@
-//! Sends one-request transactions so that they take effect at most once, and `plinth transaction`.
+//! Sends one-request transactions so that they take effect at most once.
 //!
 //! An idempotency key makes a transaction safe to retry, but the cluster stores the results of its reads under that key,
 //! and they must fit into one value. So a transaction gets a key only if it writes, and only if its reads fit.
 
-use std::io::Write as _;
-
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{TransactionAnswer, TransactionRequest};
 use plinth_runtime::Runtime;
-use plinth_service::{BODY_LIMIT, decode_text};
-use plinth_types::{UniqueMap, normalize_whole_numbers};
 use serde_json::Value;
 
-use super::arguments::contents;
-use super::stop::{Stop, usage};
 use crate::connection::request::{ANSWER, Answer, Refused, Sent, exchange, insist};
-use crate::flags::{AskArgs, TransactionArgs};
-use crate::output::{FAILURE, stdout};
+use crate::flags::AskArgs;
+use crate::output::FAILURE;
 
 const PATH: &str = "/v1/transactions";
 const ID: &str = "idempotency_id";
-
-/// Commits a transaction that is described in JSON, and prints the response.
-pub(crate) fn transaction(args: &TransactionArgs) -> Result<(), Stop> {
-    let shown = args.file.display();
-    let wrong = |error| usage(format!("{shown} is not a valid transaction: {error}"));
-    let text = contents(&args.file, BODY_LIMIT)?;
-    let text = decode_text(&text).ok_or_else(|| wrong("it is not text".to_owned()))?;
-
-    // A `Value` rounds floats, and the gateway would accept one that has become whole.
-    let normalized = normalize_whole_numbers(text.as_bytes());
-    let json = normalized.as_deref().unwrap_or(text.as_bytes());
-    let UniqueMap::<String, Value>(fields) =
-        serde_json::from_slice(json).map_err(|error| wrong(error.to_string()))?;
-    let body = Value::Object(fields.into_iter().collect());
-    if normalize_whole_numbers(body.to_string().as_bytes()).is_some() {
-        return Err(wrong("it has a number that is not an exact integer".to_owned()));
-    }
-
-    let answer = send(&args.ask, body)?;
-    writeln!(stdout(), "{}", answer.document)?;
-    Ok(())
-}
 
 /// Commits a transaction once, however often it must be sent.
 pub(crate) fn commit(
@@ -60,7 +32,7 @@ pub(crate) fn new_name() -> String {
 }
 
 /// Sends `body`, which must be a JSON object.
-fn send(ask: &AskArgs, mut body: Value) -> Result<Answer, Refused> {
+pub(crate) fn send(ask: &AskArgs, mut body: Value) -> Result<Answer, Refused> {
     // The user's own key stays, because the transaction may have been sent with it before.
     if !body[ID].is_null() {
         return insist(ask, PATH, &Sent::Named(&body));

@@ -13,8 +13,8 @@ use plinth_types::{Key, Version};
 use serde_json::json;
 
 use super::destination::Destination;
+use super::flags::ExportArgs;
 use super::{compressor, suggest_skipping};
-use crate::commands::import::flags::ExportArgs;
 use crate::connection::request::{Refused, download};
 use crate::output::progress::counted;
 use crate::output::{FAILURE, USAGE, note};

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use plinth_api::leases::{LeaseList, ListedLease};
 use serde_json::json;
 
-use crate::cli::reports::LeaseListArgs;
+use super::flags::LeaseListArgs;
 use crate::flags::{AskArgs, KeyArgs};
 use crate::output::cells::{key, optional, text};
 use crate::output::{duration, listing, note, say};

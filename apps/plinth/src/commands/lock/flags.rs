@@ -1,64 +1,14 @@
-//! The flags of `plinth lease` and `plinth lock`.
+//! The flags of `plinth lock`.
 
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use plinth_api::leases::{LeaseId, Ttl};
+use clap::Args;
+use plinth_api::leases::Ttl;
 use plinth_api::locks::LockTickets;
 
-use crate::cli::reports::LeaseListArgs;
+use crate::flags::KeyArgs;
 use crate::flags::durations::{time_or_zero, ttl};
-use crate::flags::keys::lease_id;
-use crate::flags::{AskArgs, ConfirmArgs, KeyArgs};
-
-/// The flags of `plinth lease`.
-#[derive(Args, Clone, Debug)]
-pub struct LeaseArgs {
-    /// Which cluster to ask, and how to print
-    #[command(flatten)]
-    pub ask: AskArgs,
-    /// What to do
-    #[command(subcommand)]
-    pub action: LeaseAction,
-}
-
-/// An operation on a lease.
-#[derive(Clone, Debug, Subcommand)]
-pub enum LeaseAction {
-    /// Grants a lease and prints its id, for put --lease
-    Grant {
-        /// How long the lease lasts after its grant or a renewal, such as 30s or 5m; a bare number is in seconds
-        #[arg(value_parser = ttl)]
-        ttl: Ttl,
-    },
-    /// Restarts the TTL of a lease; exits with 3 if it has ended
-    Renew {
-        /// The lease's id
-        #[arg(value_parser = lease_id)]
-        lease: LeaseId,
-        /// Keep renewing it until this command is stopped or the lease ends
-        #[arg(long)]
-        keep_alive: bool,
-    },
-    /// Ends a lease and deletes its keys
-    Revoke {
-        /// The lease's id
-        #[arg(value_parser = lease_id)]
-        lease: LeaseId,
-        /// Whether to ask.
-        #[command(flatten)]
-        confirm: ConfirmArgs,
-    },
-    /// Lists leases with their holders, locks and time left
-    List(LeaseListArgs),
-    /// Prints the TTL and the keys of a lease
-    Show {
-        /// The lease's id
-        #[arg(value_parser = lease_id)]
-        lease: LeaseId,
-    },
-}
 
 /// The flags of `plinth lock`.
 #[derive(Args, Clone, Debug)]

@@ -10,14 +10,13 @@ use plinth_types::{Key, Value, Version};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::commands::lease;
 use crate::connection::request::{Answer, Refused, Sent, exchange};
 use crate::flags::AskArgs;
 use crate::output::escapes::escape;
 use crate::output::{FAILURE, note, redraw};
-use crate::shared::conditions;
 use crate::shared::keys::{base64_parameter, path_of};
 use crate::shared::transaction::commit;
+use crate::shared::{conditions, leases};
 
 /// How long a gateway may take to respond before the next one is preferred.
 const PROBE: Duration = Duration::from_secs(2);
@@ -62,7 +61,7 @@ impl Holder {
         let mut ask = AskArgs { cutoff, ..ask.clone() };
         prefer_responsive(&mut ask, key, remaining());
         loop {
-            let lease = lease::grant(&ask, ttl)?;
+            let lease = leases::grant(&ask, ttl)?;
             on_grant(lease.lease);
             let result = Holder::wait_with(&mut ask, key, lease, tickets, &remaining);
             redraw("");
@@ -71,7 +70,7 @@ impl Holder {
             }
 
             // A write that timed out may still commit. Revoking its lease undoes or prevents that.
-            lease::discard(&AskArgs { cutoff: None, ..ask.clone() }, lease.lease);
+            leases::discard(&AskArgs { cutoff: None, ..ask.clone() }, lease.lease);
             match result {
                 Err(refused) if !has_lease_ended(&refused) => return Err(refused),
                 _ if remaining().is_zero() => return Ok(None),
@@ -162,7 +161,7 @@ impl Holder {
             ..TransactionRequest::default()
         };
         let result = commit(&self.ask, transaction);
-        lease::discard(&self.ask, self.lease.lease);
+        leases::discard(&self.ask, self.lease.lease);
         result.map(drop)
     }
 }
@@ -180,7 +179,7 @@ fn refresh(ask: &AskArgs, lease: &LeaseAnswer, renewed_at: Instant) -> Result<In
     }
 
     let sent_at = Instant::now();
-    lease::renew(ask, lease.lease)?;
+    leases::renew(ask, lease.lease)?;
     if sent_at.elapsed() > lifetime / 2 {
         let message = format!("the cluster is too slow for a TTL of {}; raise --ttl", lease.ttl);
         return Err(Refused::new(FAILURE, message));

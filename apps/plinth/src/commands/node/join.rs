@@ -18,12 +18,11 @@ use plinth_types::{ClusterId, NodeId, ServiceKind, ServiceRef};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::flags::{DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs, WORKER_PORTS};
 use super::own_address;
 use crate::connection::bucket::Source;
 use crate::files::users_file::{founding_users, restricts_access};
-use crate::flags::{
-    ANYWHERE, DISCOVERY_PORT, FOREMAN_PORT, GATEWAY_PORT, JoinArgs, NodeArgs, WORKER_PORTS,
-};
+use crate::flags::ANYWHERE;
 use crate::launch::addresses::{check_bind, check_encrypted};
 use crate::launch::settings::{self, check_protectable};
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
 use plinth_foreman::discovery::Seed;
 
-use crate::flags::DISCOVERY_PORT;
+use super::flags::DISCOVERY_PORT;
 
 /// An address that is reserved for documentation, so that only the default route matches it.
 const DEFAULT_ROUTE: ([u8; 4], u16) = ([192, 0, 2, 1], DISCOVERY_PORT);

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::flags::{EtcdOptionArgs, UpArgs};
+use super::flags::UpArgs;
+use crate::flags::EtcdOptionArgs;
 use crate::launch::ports;
 
 /// The file in the data directory. It exists only while etcd's API is on.

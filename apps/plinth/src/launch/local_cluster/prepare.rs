@@ -28,12 +28,11 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::cluster::Cluster;
 use super::exclusive::{self, ClusterLock};
-use crate::commands::up::etcd_settings::EtcdSettings;
 use crate::connection::bucket::Source;
 use crate::connection::local;
 use crate::files::data_dir::{self, make_directory, pid_path, secret};
-use crate::files::{certificates, users_file};
-use crate::flags::{DevArgs, StartArgs, UpArgs};
+use crate::files::users_file;
+use crate::flags::StartArgs;
 use crate::launch::{ports, privacy};
 
 /// How many nodes a new cluster has unless told otherwise.
@@ -62,64 +61,15 @@ pub(crate) fn hold_directory_until_exit((directory, cluster): (File, ClusterLock
     cluster
 }
 
-/// Prepares for `plinth up`.
-///
-/// # Errors
-/// What is wrong with the flags or the directory, and what to do.
-pub(crate) fn for_up(
-    disk: &dyn Disk,
-    args: &UpArgs,
-    source: Option<&Source>,
-    runtime: &Runtime,
-) -> anyhow::Result<Prepared> {
-    let jaeger =
-        (args.start.telemetry.otlp.is_none() && !args.no_jaeger).then_some(args.jaeger_port);
-    let has_tls = args.tls || data_dir::tls_path(&args.data_dir).exists();
-    let etcd = EtcdSettings::resolve(args, has_tls)?;
-    // A running cluster has the port itself, and is reported below.
-    if !data_dir::runs(&args.data_dir) {
-        etcd.check_port()?;
-    }
-    let start = StartArgs { etcd_port: etcd.port, ..args.start.clone() };
-    let mut prepared = prepare(disk, &args.data_dir, &start, jaeger, source, runtime)?;
-    let cluster = &mut prepared.cluster;
-    etcd.save(&cluster.data_dir)?;
-    cluster.has_log_files = true;
-    cluster.etcd_client_ca = etcd.client_ca;
-    cluster.etcd_client_crl = etcd.client_crl;
-    cluster.limits.etcd = etcd.options;
-    if has_tls {
-        let tls = data_dir::tls_path(&cluster.data_dir);
-        let file = &cluster.file;
-        certificates::make(&tls, Some(file), &file.initial_nodes, &[], runtime)?;
-        cluster.tls = Some(tls);
-    }
-    record_url(cluster)?;
-    Ok(prepared)
-}
-
-/// Prepares for `plinth dev`.
-///
-/// # Errors
-/// As for `up`.
-pub(crate) fn for_dev(
-    disk: &dyn Disk,
-    args: &DevArgs,
-    runtime: &Runtime,
-) -> anyhow::Result<Prepared> {
-    let jaeger = args.start.telemetry.otlp.is_none().then_some(None);
-    let prepared = prepare(disk, &args.data_dir, &args.start, jaeger, None, runtime)?;
-    record_url(&prepared.cluster)?;
-    Ok(prepared)
-}
-
-fn record_url(cluster: &Cluster) -> anyhow::Result<()> {
+/// Records the gateways, for commands without `--url`.
+pub(crate) fn record_url(cluster: &Cluster) -> anyhow::Result<()> {
     let path = data_dir::url_path(&cluster.data_dir);
     std::fs::write(&path, cluster.gateways().join("\n") + "\n")
         .with_context(|| format!("{} can't be written", path.display()))
 }
 
-fn prepare(
+/// Locks the directory, creates its missing files, and chooses the ports.
+pub(crate) fn prepare(
     disk: &dyn Disk,
     data_dir: &Path,
     start: &StartArgs,
