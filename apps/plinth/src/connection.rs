@@ -1,6 +1,7 @@
 //! How commands reach a running cluster.
 
 pub(crate) mod bucket;
+pub(crate) mod client;
 pub(crate) mod confirm;
 mod endpoints;
 pub(crate) mod local;

@@ -2,4 +2,5 @@
 
 pub(crate) mod certificates;
 pub(crate) mod data_dir;
+pub(crate) mod token;
 pub(crate) mod users_file;

@@ -1,7 +1,18 @@
 //! The commands of the executable. They start services through `plinth_node`.
 //!
-//! `client`, `operator` and `launch` hold the commands. They build on `connection`, `cli`, `files` and `output`, each of
-//! which uses only the modules after it.
+//! Each module uses only those below it:
+//!
+//! | module | contents |
+//! |---|---|
+//! | `cli` | the list of commands, and the parsing of a command line |
+//! | `commands` | one module for each command, with its flags, requests and output |
+//! | `launch` | the start of services, and of a cluster on this machine |
+//! | `shared` | the requests, arguments and errors that several commands have in common |
+//! | `connection` | the way to a running cluster or to a backup |
+//! | `flags` | the flags and parsers that several commands have in common |
+//! | `files` | a cluster's directory, secrets and certificates |
+//! | `signals` | termination signals |
+//! | `output` | streams, tables, errors and exit statuses |
 //!
 //! The library knows no storage engine: the executable brings one, under the feature `rocksdb`.
 
@@ -20,9 +31,10 @@ mod signals;
 
 use std::process::ExitCode;
 
+use clap::CommandFactory as _;
 use plinth_types::ServiceKind;
 
-use cli::{Command, parsing};
+use cli::{Cli, Command, parsing};
 use commands::{
     add, backup, bench, certs, check, config, delete, demote, dev, down, drill, du, events, export,
     get, health, import, init, jaeger, layout, lease, list, lock, man, members, node, nodes,
@@ -52,7 +64,7 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Up(args) => up::up(&*process::disk_for_files(disk), args),
         Command::Down(args) => down::down(args),
         Command::Dev(args) => dev::dev(disk, args),
-        Command::Node(args) => node::node(disk, args),
+        Command::Node(args) => node::node(disk, args, parsing::parse_worker),
         Command::Foreman(args) => node::foreman(disk, args),
         Command::Coordinator(args) => services::run(disk, ServiceKind::Coordinator, args),
         Command::Director(args) => services::run(disk, ServiceKind::Director, args),
@@ -96,8 +108,8 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Export(args) => end(export::export(args)),
         Command::Import(args) => end(import::import(args)),
         Command::Shell(args) => shell::shell(args),
-        Command::Completions(args) => man::completions(args),
-        Command::Man => man::page(),
+        Command::Completions(args) => man::completions(Cli::command(), args),
+        Command::Man => man::page(Cli::command()),
         Command::Version => version::print(),
         Command::Drill(args) => drill::drill(args),
     }

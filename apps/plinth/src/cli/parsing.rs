@@ -5,8 +5,11 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, CommandFactory as _, FromArgMatches as _};
+use plinth_types::ServiceKind;
 
 use super::{Cli, environment, etcd_hints, help, leading_flags, local_url, prefix};
+use crate::commands::node::WorkerCommand;
+use crate::flags::EtcdArgs;
 use crate::output::{ErrorKind, USAGE, note, print_error, set_json_errors};
 
 /// Parses the process's arguments, or exits with a usage error.
@@ -61,9 +64,34 @@ pub(crate) fn parse() -> Cli {
 }
 
 /// Parses the command line of a worker that runs in its foreman's process.
-pub(crate) fn parse_worker(words: impl Iterator<Item = OsString>) -> Result<Cli, clap::Error> {
+pub(crate) fn parse_worker(words: Vec<OsString>) -> Result<Option<WorkerCommand>, clap::Error> {
     let command = environment::without_injected(Cli::command(), &|name| std::env::var_os(name));
-    Cli::from_arg_matches(&command.try_get_matches_from(words)?)
+    let cli = Cli::from_arg_matches(&command.try_get_matches_from(words)?)?;
+    Ok(worker_of(cli.command))
+}
+
+/// Returns the service that a command runs, if that is a worker.
+fn worker_of(command: super::Command) -> Option<WorkerCommand> {
+    use super::Command;
+
+    let (kind, args) = match command {
+        Command::Coordinator(args) => (ServiceKind::Coordinator, args),
+        Command::Director(args) => (ServiceKind::Director, args),
+        Command::Sequencer(args) => (ServiceKind::Sequencer, args),
+        Command::CommitProxy(args) => (ServiceKind::CommitProxy, args),
+        Command::Resolver(args) => (ServiceKind::Resolver, args),
+        Command::Log(args) => (ServiceKind::Log, args),
+        Command::Storage(args) => (ServiceKind::Storage, args),
+        Command::Gateway(args) => {
+            return Some(WorkerCommand {
+                kind: ServiceKind::Gateway,
+                args: args.service,
+                etcd: args.etcd,
+            });
+        }
+        _ => return None,
+    };
+    Some(WorkerCommand { kind, args, etcd: EtcdArgs::default() })
 }
 
 /// Describes the first setting that is given as an empty word, as from an unset variable. Keys and values, which are

@@ -8,7 +8,8 @@ use clap::Args;
 use plinth_types::ClusterId;
 use serde_json::Value;
 
-use crate::connection::request::{Refused, client_builder, failed};
+use crate::connection::client::client_builder;
+use crate::connection::request::{Refused, failed};
 use crate::connection::tls;
 use crate::flags::durations::seconds;
 use crate::flags::{CONNECTION, GATEWAY};

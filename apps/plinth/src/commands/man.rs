@@ -3,9 +3,8 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory as _};
+use clap::{Args, Command};
 
-use crate::cli::Cli;
 use crate::shared::stop::end;
 
 /// The flags of `plinth completions`.
@@ -16,19 +15,18 @@ pub struct CompletionsArgs {
 }
 
 /// Prints the completions for a shell.
-pub(crate) fn completions(args: &CompletionsArgs) -> ExitCode {
+pub(crate) fn completions(mut root: Command, args: &CompletionsArgs) -> ExitCode {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "plinth", &mut script);
+    clap_complete::generate(args.shell, &mut root, "plinth", &mut script);
     end(io::stdout().write_all(&script).map_err(Into::into))
 }
 
 /// Prints the manual page: the command, then each of its subcommands with its flags.
-pub(crate) fn page() -> ExitCode {
-    end(render().and_then(|page| io::stdout().write_all(&page)).map_err(Into::into))
+pub(crate) fn page(root: Command) -> ExitCode {
+    end(render(root).and_then(|page| io::stdout().write_all(&page)).map_err(Into::into))
 }
 
-fn render() -> io::Result<Vec<u8>> {
-    let mut command = Cli::command();
+fn render(mut command: Command) -> io::Result<Vec<u8>> {
     command.build();
     let mut page = Vec::new();
     clap_mangen::Man::new(command.clone()).render(&mut page)?;

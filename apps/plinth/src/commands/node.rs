@@ -31,7 +31,8 @@ use tokio::sync::watch;
 
 use self::flags::{ForemanArgs, JoinArgs, NodeArgs};
 use self::join::JoiningNode;
-use self::one_process::NodeTasks;
+pub(crate) use self::one_process::WorkerCommand;
+use self::one_process::{NodeTasks, ParseWorker};
 use crate::files::users_file::restricts_access;
 use crate::flags::{ANYWHERE, ClusterArgs, EtcdArgs, GatewayLimitArgs, LogFormat};
 use crate::launch::addresses::{check_bind, check_encrypted};
@@ -45,7 +46,7 @@ use crate::launch::temporary::refuse_start;
 const ADDRESS: &str = "address";
 
 /// Runs a foreman and what always runs on its node.
-pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
+pub(crate) fn node(disk: MakeDisk, args: &NodeArgs, parse_worker: ParseWorker) -> ExitCode {
     let cluster = &args.foreman.service.cluster;
     let has_secret = cluster.secret_file.is_some();
     // They would refuse it too, but only in their own logs.
@@ -62,17 +63,17 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs) -> ExitCode {
     let threads = if args.one_process { Threads::Many } else { Threads::One };
     let service = &args.foreman.service;
     if !args.join.join.is_empty() {
-        return join(disk, args, threads);
+        return join(disk, args, threads, parse_worker);
     }
 
     // The foreman only checks the flags for etcd's API, and leaves the port to its gateway.
     process::run_with(disk, ServiceKind::Foreman, service, &args.etcd, threads, |world, launch| {
-        run_node(world, launch, args.clone())
+        run_node(world, launch, args.clone(), parse_worker)
     })
 }
 
 /// Runs a node that obtains its cluster file by discovery.
-fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads) -> ExitCode {
+fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads, parse_worker: ParseWorker) -> ExitCode {
     let node = match JoiningNode::from_args(args) {
         Ok(node) => node,
         Err(error) => return refuse_start(&error),
@@ -99,7 +100,7 @@ fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads) -> ExitCode {
                     &args.etcd,
                     stopped,
                 ) {
-                    Ok(launch) => run_node(world, launch, args).await,
+                    Ok(launch) => run_node(world, launch, args, parse_worker).await,
                     Err(error) => Exit::usage(format!("{error:#}")),
                 }
             })
@@ -108,7 +109,12 @@ fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads) -> ExitCode {
     })
 }
 
-async fn run_node(mut world: World, launch: Launch, args: NodeArgs) -> Exit {
+async fn run_node(
+    mut world: World,
+    launch: Launch,
+    args: NodeArgs,
+    parse_worker: ParseWorker,
+) -> Exit {
     if launch.cluster.has_virtual_hosts() && args.join.join.is_empty() {
         return Exit::usage(
             "this cluster was founded with --join; pass that instead of --cluster-file",
@@ -122,7 +128,8 @@ async fn run_node(mut world: World, launch: Launch, args: NodeArgs) -> Exit {
     let statics = args.statics.clone().unwrap_or_else(|| {
         default_statics(&launch.cluster, &launch.service, args.coordinator.is_some())
     });
-    run(world, launch, args, statics).await
+    let in_process = args.one_process.then_some(parse_worker);
+    run(world, launch, args, statics, in_process).await
 }
 
 /// Runs a foreman that starts only what directors ask for.
@@ -146,7 +153,7 @@ pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
         &args.service,
         &EtcdArgs::default(),
         Threads::One,
-        |world, launch| run(world, launch, node, Vec::new()),
+        |world, launch| run(world, launch, node, Vec::new(), None),
     )
 }
 
@@ -182,7 +189,14 @@ fn check_settings(disk: &dyn Disk, launch: &Launch, args: &NodeArgs) -> anyhow::
     settings::check_protectable(looks_closed, &launch.secrets)
 }
 
-async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceName>) -> Exit {
+/// Runs the foreman. With `in_process`, its workers are tasks instead of child processes.
+async fn run(
+    world: World,
+    launch: Launch,
+    args: NodeArgs,
+    statics: Vec<ServiceName>,
+    in_process: Option<ParseWorker>,
+) -> Exit {
     if let Err(error) = check_settings(&*world.disk, &launch, &args) {
         return Exit::usage(format!("{error:#}"));
     }
@@ -201,7 +215,6 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
         return exit;
     }
     let cluster = Arc::clone(&launch.cluster);
-    let is_one_process = args.one_process;
     let expects_users = world.tuning.expects_users;
     let lock_patience = Duration::from_secs(args.lock_patience);
     let stop_wait = Duration::from_secs(args.stop_wait);
@@ -224,9 +237,9 @@ async fn run(world: World, launch: Launch, args: NodeArgs, statics: Vec<ServiceN
         }
         line
     });
-    let spawner: Arc<dyn Spawner> = match is_one_process {
-        true => Arc::new(NodeTasks { world: world.clone(), arguments }),
-        false => Arc::new(ChildProcesses::new(executable, arguments)),
+    let spawner: Arc<dyn Spawner> = match in_process {
+        Some(parse_worker) => Arc::new(NodeTasks { world: world.clone(), arguments, parse_worker }),
+        None => Arc::new(ChildProcesses::new(executable, arguments)),
     };
     let foreman = ForemanLaunch { statics, kinds, lock_patience, stop_wait, spawner };
     roster::serve_foreman(world, launch, foreman, host).await

@@ -8,11 +8,8 @@ mod refused;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use plinth_api::{HEADER_CLUSTER, HEADER_TRACE};
-use plinth_types::ClusterId;
-use reqwest::blocking::{Client, ClientBuilder, RequestBuilder};
-use reqwest::header::{HeaderMap, HeaderValue};
-use reqwest::redirect::Policy;
+use plinth_api::HEADER_TRACE;
+use reqwest::blocking::{Client, RequestBuilder};
 use reqwest::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -23,6 +20,7 @@ pub(crate) use self::events::{EventSource, Streamed};
 pub(crate) use self::pool::GatewayPool;
 use self::refused::{CHECK_FIRST, Silence};
 pub(crate) use self::refused::{Refused, failed};
+use super::client::client_builder;
 use super::{tls, token};
 use crate::flags::AskArgs;
 use crate::output::{FAILURE, USAGE};
@@ -175,20 +173,6 @@ pub(crate) fn find_token(args: &AskArgs, path: &str) -> Option<String> {
 /// Shortens `limit` so that it ends no later than [`AskArgs::cutoff`].
 fn limit_before_cutoff(args: &AskArgs, limit: Duration) -> Duration {
     args.cutoff.map_or(limit, |cutoff| limit.min(cutoff.saturating_duration_since(Instant::now())))
-}
-
-/// Begins a client that sends each request only to the address in its URL. A proxy or the target of a redirect would get
-/// tokens and values, and through a proxy 127.0.0.1 is another machine.
-///
-/// With `cluster`, the services of any other cluster refuse the client's requests.
-pub(crate) fn client_builder(cluster: Option<ClusterId>) -> ClientBuilder {
-    let mut headers = HeaderMap::new();
-    if let Some(id) = cluster
-        && let Ok(id) = HeaderValue::try_from(id.to_string())
-    {
-        headers.insert(HEADER_CLUSTER, id);
-    }
-    Client::builder().no_proxy().redirect(Policy::none()).default_headers(headers)
 }
 
 /// The services to ask, and the credentials to use.

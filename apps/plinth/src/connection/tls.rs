@@ -8,8 +8,8 @@ use plinth_node::addresses::is_loopback;
 use plinth_runtime::read_user_file;
 use plinth_tls::{Callers, ClientConfig, Credentials, PLAINTEXT_REFUSAL, Trust};
 
+use super::client::client_builder;
 use super::endpoints;
-use super::request::client_builder;
 use crate::files::certificates::of_node;
 use crate::files::data_dir;
 

@@ -11,7 +11,7 @@ use plinth_system_config::{ANONYMOUS, Grant, LimitKind, Permission, User, UserEr
 use plinth_types::{Key, UniqueMap, UserName};
 use serde::Deserialize;
 
-use crate::connection::token;
+use super::token;
 
 /// The keys of one permission: a list of prefixes, or `true` for all keys.
 #[derive(Deserialize)]

@@ -6,6 +6,7 @@
 //! The coordinator and the director each have threads of their own. Their heartbeats would otherwise wait in the same
 //! queue as users' requests, and a busy node would look dead.
 
+use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -19,8 +20,6 @@ use plinth_types::ServiceKind;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
-use crate::cli::Command;
-use crate::cli::parsing::parse_worker;
 use crate::flags::{EtcdArgs, ServiceArgs};
 use crate::launch::process::STACK;
 use crate::launch::settings;
@@ -28,18 +27,30 @@ use crate::launch::settings;
 static COORDINATOR: OnceLock<Runtime> = OnceLock::new();
 static DIRECTOR: OnceLock<Runtime> = OnceLock::new();
 
+/// The service that a worker's command line runs.
+pub(crate) struct WorkerCommand {
+    pub(crate) kind: ServiceKind,
+    pub(crate) args: ServiceArgs,
+    pub(crate) etcd: EtcdArgs,
+}
+
+/// Parses a worker's command line, and returns `None` for any other command. The caller supplies
+/// this function, because only the list of commands can parse one, and that list includes `node`.
+pub(crate) type ParseWorker = fn(Vec<OsString>) -> Result<Option<WorkerCommand>, clap::Error>;
+
 /// Starts workers by the command lines that they would have as processes of their own.
 pub(crate) struct NodeTasks {
     pub(crate) world: World,
     pub(crate) arguments: Arguments,
+    pub(crate) parse_worker: ParseWorker,
 }
 
 impl Spawner for NodeTasks {
     fn start(&self, order: &WorkerOrder) -> io::Result<Box<dyn Process>> {
         let refused = |error: String| io::Error::new(io::ErrorKind::InvalidInput, error);
         let line = std::iter::once("plinth".into()).chain((self.arguments)(order));
-        let cli = parse_worker(line).map_err(|error| refused(error.to_string()))?;
-        let (kind, args, etcd) = service(cli.command)
+        let WorkerCommand { kind, args, etcd } = (self.parse_worker)(line.collect())
+            .map_err(|error| refused(error.to_string()))?
             .ok_or_else(|| refused(format!("{} is not a worker", order.service)))?;
         let (stop, stopped) = watch::channel(false);
         let launch = settings::launch(kind, &args, &etcd, stopped)
@@ -104,20 +115,4 @@ fn keep_timers_running() -> io::Result<()> {
         }
     };
     std::thread::Builder::new().name("waker".to_owned()).spawn(wake).map(drop)
-}
-
-/// The service that a command runs.
-fn service(command: Command) -> Option<(ServiceKind, ServiceArgs, EtcdArgs)> {
-    let (kind, args) = match command {
-        Command::Coordinator(args) => (ServiceKind::Coordinator, args),
-        Command::Director(args) => (ServiceKind::Director, args),
-        Command::Sequencer(args) => (ServiceKind::Sequencer, args),
-        Command::CommitProxy(args) => (ServiceKind::CommitProxy, args),
-        Command::Resolver(args) => (ServiceKind::Resolver, args),
-        Command::Log(args) => (ServiceKind::Log, args),
-        Command::Storage(args) => (ServiceKind::Storage, args),
-        Command::Gateway(args) => return Some((ServiceKind::Gateway, args.service, args.etcd)),
-        _ => return None,
-    };
-    Some((kind, args, EtcdArgs::default()))
 }

@@ -9,8 +9,7 @@ use plinth_api::backup::{BackupFinished, BackupStopped};
 use plinth_backup::{LAST_SEGMENT, format_point};
 
 use super::cluster::Cluster;
-
-use crate::connection::token;
+use crate::files::token;
 use crate::output::note;
 
 /// How long the gateways may take to respond.
