@@ -81,7 +81,8 @@ async fn read_transaction(
     Ok(())
 }
 
-/// Rewrites the refusal of a change's previous row, which writing the key again cannot mend.
+/// Returns the error for a change whose previous value is lost. The usual advice, to write the key
+/// again, would not bring that value back.
 fn lost_previous(problem: Problem, change: &RowChange) -> ClientError {
     let RowChange { key, version, .. } = change;
     let detail = format!(
