@@ -20,10 +20,9 @@ use plinth_types::{ClusterId, NodeId, ServiceName, StoreId};
 use tokio::time::{Instant, sleep};
 
 use crate::coordinators::Heard;
-use crate::preparation;
+use crate::preparation::{self, CLUSTER};
 use crate::workers::WorkerRecord;
 
-pub(crate) const CLUSTER: &str = "cluster";
 pub(crate) const COORDINATORS: &str = "coordinators.json";
 pub(crate) const RECORDS: &str = "workers.json";
 

@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use plinth_store::{Disk, StoreError};
 
-use crate::directory::CLUSTER;
+/// The file with the id of a directory's cluster. A directory that has one needs no permission.
+pub(crate) const CLUSTER: &str = "cluster";
 
 /// The file with the permission. It contains the time of its expiry, in milliseconds since 1970.
 pub const MARKER: &str = "new-cluster";

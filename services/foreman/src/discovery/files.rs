@@ -20,8 +20,8 @@ use serde::Serialize;
 
 use super::greeting::{ClusterDocument, Greeting};
 use crate::coordinators::Heard;
-use crate::directory::{self, CLUSTER, COORDINATORS, DirectoryError};
-use crate::preparation::Preparation;
+use crate::directory::{self, COORDINATORS, DirectoryError};
+use crate::preparation::{CLUSTER, Preparation};
 
 const HOSTS: &str = "join/hosts.json";
 const FORMER_HOSTS: &str = "join/former-hosts.json";
