@@ -1,9 +1,6 @@
 //! The meaning of a versionstamp without an offset.
 
-use std::time::Duration;
-
 use serde_json::json;
-use tokio::time::sleep;
 
 use crate::harness::{Client, simulate};
 
@@ -36,14 +33,16 @@ fn a_versionstamp_is_appended() -> Result<(), String> {
 fn a_cluster_whose_clients_may_expect_the_old_meaning_asks_for_an_offset() -> Result<(), String> {
     simulate(1, None, async |bed| {
         let client = &bed.anonymous;
-        let set_parameter = async |value: u32| {
+        let set_parameter = async |value: u32, status: u16| {
             let patch = json!({"parameters": {"legacy_versionstamps": value}});
             let operator = bed.service.with("if-match", "*");
             operator.until(200, &format!("PATCH /v1/config {patch}")).await;
-            // Gateways learn of a change within a second.
-            sleep(Duration::from_secs(1)).await;
+
+            // The gateway has learnt of the change once it treats a missing offset accordingly.
+            let probe = json!({"op": "set_versionstamped_value", "operand": "0123456789!"});
+            client.until(status, &format!("POST /v1/keys/probe/atomic {probe}")).await;
         };
-        set_parameter(1).await;
+        set_parameter(1, 400).await;
 
         let id = client.send("POST /v1/transactions/begin").await.field("transaction");
         let key =
@@ -60,7 +59,7 @@ fn a_cluster_whose_clients_may_expect_the_old_meaning_asks_for_an_offset() -> Re
             json!({"op": "set_versionstamped_value", "operand": "0123456789!", "offset": 0});
         client.until(200, &format!("POST /v1/keys/a/atomic {placed}")).await;
 
-        set_parameter(0).await;
+        set_parameter(0, 200).await;
         assert_eq!(lengths(client).await, [21; 3]);
         Ok(())
     })
