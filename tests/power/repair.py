@@ -17,7 +17,7 @@ import harness
 from harness.background import beside
 
 from .cluster import VALUE_FILES, Cluster
-from .healing import HEALED_WITHIN, LIGHT_LOAD, POLL_INTERVAL, Healing
+from .healing import HEALED_WITHIN, LIGHT_LOAD, POLL_INTERVAL, Healing, await_sync
 from .workload import PREFIX, Range, State, loading
 
 KEYS = 200
@@ -119,5 +119,5 @@ def damage_values(cluster: Cluster, name: str, dice: random.Random) -> tuple[lis
         with beside(provoke) as raise_errors:
             harness.wait_for(f"the cluster repairs {fault},", all_are_repaired, HEALED_WITHIN, POLL_INTERVAL)
         # The rows that point to the new records become durable after the records.
-        time.sleep(1)
+        await_sync(cluster)
     return [*ranges, Range(prefix, stored)], Repair(fault, began, steps, damage)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import harness
 
 from .cluster import UNANSWERED, Cluster
-from .healing import HEALED_WITHIN, LIGHT_LOAD, POLL_INTERVAL, Healing
+from .healing import HEALED_WITHIN, LIGHT_LOAD, POLL_INTERVAL, Healing, await_sync
 from .workload import LARGEST, PREFIX, Range, State, loading
 
 MIB = 1 << 20
@@ -147,5 +147,5 @@ def exhaust_space(cluster: Cluster, name: str, dice: random.Random) -> tuple[lis
         expectation = f"value files are removed and writes resume, after a deletion with {fault},"
         harness.wait_for(expectation, is_freed, HEALED_WITHIN, POLL_INTERVAL, UNANSWERED)
         # The file system makes a removal durable only with a later sync.
-        time.sleep(1)
+        await_sync(cluster)
     return [*ranges, doomed, kept], Shortage(fault, began, steps, doomed.prefix)
