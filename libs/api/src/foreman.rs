@@ -300,6 +300,9 @@ pub const WORKERS: Endpoint<WorkersQuery, Workers> = Endpoint::get("/v1/workers"
 pub const CREATE: Endpoint<CreateWorker, Worker> = Endpoint::post("/v1/workers");
 /// `POST /v1/workers/retire`.
 pub const RETIRE: Endpoint<RetireWorker, Nothing> = Endpoint::post("/v1/workers/retire");
+/// `POST /v1/purges`. Fails with `NotReady` while unused data remains that a later call may delete.
+/// Release 0.5.0 does not have it.
+pub const PURGE: Endpoint<Nothing, Nothing> = Endpoint::post("/v1/purges");
 /// `POST /v1/workers/announce`.
 pub const ANNOUNCE: Endpoint<Announcement, AnnounceResponse> =
     Endpoint::post("/v1/workers/announce");

@@ -22,7 +22,7 @@ use crate::handle::{Message, Snapshot};
 use crate::planned_stop::PlannedStop;
 use crate::preparation::Preparation;
 use crate::records_file::RecordsFile;
-use crate::removal;
+use crate::removal_names::{is_set_aside, set_aside};
 use crate::spawner::{Ending, Process, Spawner, WorkerOrder};
 use crate::stop_wait;
 use crate::workers::{Command, Refusal, WorkerRecord, Workers};
@@ -170,7 +170,7 @@ impl Driver {
             let lives = self.take_over(&record);
             let Some(store) = record.store else { continue };
             let is_here = lives || found.iter().any(|(name, _)| *name == record.name);
-            if !is_here && removal::is_set_aside(&entries, record.name, store) {
+            if !is_here && is_set_aside(&entries, record.name, store) {
                 // The foreman before ended while it removed it.
                 continue;
             }
@@ -436,7 +436,7 @@ impl Driver {
             return Ok(Err(refusal));
         }
         let unix_ms = self.context.runtime().unix_ms();
-        removal::set_aside(disk, &self.config.directory, name, store, unix_ms)?;
+        set_aside(disk, &self.config.directory, name, store, unix_ms)?;
         tracing::info!(worker = %name, %store, "its directory is set aside: no layout names it");
         Ok(Ok(()))
     }

@@ -14,6 +14,7 @@ use plinth_types::{Pid, ServiceName, StoreId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::cleaner::Cleaner;
 use crate::config::ALIVE_LIMIT;
 use crate::coordinators::Targets;
 use crate::node_metrics::NodeMetrics;
@@ -78,6 +79,7 @@ pub(crate) struct Handle {
     driver: mpsc::Sender<Message>,
     pub(crate) snapshot: watch::Receiver<Arc<Snapshot>>,
     pub(crate) metrics: Arc<NodeMetrics>,
+    pub(crate) cleaner: Arc<Cleaner>,
 }
 
 impl Handle {
@@ -86,8 +88,9 @@ impl Handle {
         coordinators: Targets,
         driver: mpsc::Sender<Message>,
         snapshot: watch::Receiver<Arc<Snapshot>>,
+        cleaner: Arc<Cleaner>,
     ) -> Self {
-        Handle { context, coordinators, driver, snapshot, metrics: Arc::default() }
+        Handle { context, coordinators, driver, snapshot, metrics: Arc::default(), cleaner }
     }
 
     pub(crate) fn worker(&self, name: ServiceName) -> Option<Worker> {

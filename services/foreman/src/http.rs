@@ -47,6 +47,9 @@ fn routes_of() -> Routes<Handle> {
         service: json(foreman::RETIRE, retire)
             .fails(WORKER)
             .fails(&[ErrorCode::NotFound, ErrorCode::StaleEpoch]);
+        /// Deletes the directories of removed and damaged workers now, if other nodes have their data. Succeeds only if no
+        /// directory outside the recorded layout is left with data.
+        service: json(foreman::PURGE, purge).fails(&[ErrorCode::NotReady, ErrorCode::Forbidden]);
         /// Registers a worker.
         service: json(foreman::ANNOUNCE, announce).fails(WORKER);
         /// Returns the request, so that the caller can test the network with large packets.
@@ -147,6 +150,12 @@ async fn remove(State(handle): State<Handle>, Path(name): Path<String>) -> Answe
 async fn retire(handle: Handle, request: RetireWorker) -> Answer<Nothing> {
     let (context, coordinators) = (handle.context.clone(), handle.coordinators.clone());
     removal::retire(&context, coordinators, handle, request).await?;
+    Ok(Json(Nothing {}))
+}
+
+async fn purge(handle: Handle, _: Nothing) -> Answer<Nothing> {
+    let workers = handle.snapshot.borrow().report.workers.clone();
+    handle.cleaner.purge(&workers).await?;
     Ok(Json(Nothing {}))
 }
 

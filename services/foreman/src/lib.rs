@@ -12,9 +12,10 @@
 //! - It decides nothing about the cluster: what is to run, besides the node's own coordinator,
 //!   director and gateway and the durable workers it finds, directors say. A log's or storage's
 //!   directory is removed only once it has read itself, at the coordinators, that the recorded layout
-//!   names it no more; it is renamed first, and deleted an hour later.
+//!   names it no more; it is renamed first, and deleted an hour later or by a purge.
 
 pub mod ballast;
+mod cleaner;
 mod config;
 mod coordinators;
 mod directory;
@@ -28,6 +29,7 @@ pub mod preparation;
 mod records_file;
 mod registration;
 mod removal;
+mod removal_names;
 mod resources;
 pub mod spawner;
 mod stop_wait;
@@ -46,6 +48,7 @@ pub use http::openapi;
 pub use spawner::{ChildProcesses, Ending, Process, Spawner, WorkerOrder};
 pub use workers::ProcessId;
 
+use cleaner::Cleaner;
 use driver::Driver;
 
 /// Runs the foreman until a stop is asked for; then ends its workers and returns.
@@ -94,10 +97,14 @@ async fn run(host: Host, config: Config, disk: Arc<dyn Disk>, spawner: Arc<dyn S
     registration::spawn(&context, &coordinators, &snapshot, &resources, &sender);
     driver.delay_planned_stop(&coordinators);
     context.set_state("serving");
-    let cleaning =
-        removal::clean(context.clone(), Arc::clone(&disk), directory_path, coordinators.clone());
-    drop(context.scope().spawn("cleaning", cleaning));
-    let handle = handle::Handle::new(context.clone(), coordinators, sender, snapshot);
+    let cleaner = Arc::new(Cleaner::new(
+        context.clone(),
+        Arc::clone(&disk),
+        directory_path,
+        coordinators.clone(),
+    ));
+    drop(context.scope().spawn("cleaning", Arc::clone(&cleaner).run()));
+    let handle = handle::Handle::new(context.clone(), coordinators, sender, snapshot, cleaner);
     let routes = http::routes(handle);
     host.run(routes, async move {
         match driver.run(&*disk, inbox).await {

@@ -2,11 +2,16 @@
 //! once it has itself read at the coordinators that no recorded layout names it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use plinth_api::foreman::{RETIRE, RetireWorker, WorkerState};
+use plinth_api::foreman::{PURGE, RETIRE, RetireWorker, WorkerState};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Faults, Runtime};
-use plinth_types::{Epoch, StoreId};
+use plinth_service::Manifest;
+use plinth_store::Disk as _;
+use plinth_system_config::{Recorded, TagOrigin};
+use plinth_types::{Epoch, StoreId, Tag, Version};
+use tokio::time::{sleep, timeout};
 
 use crate::world::{LATEST, NAMED, World};
 
@@ -22,6 +27,14 @@ impl Faults for Believing {
 impl World {
     async fn retire(&self, name: &str, store: StoreId, epoch: Epoch) -> Result<Nothing, ErrorCode> {
         self.ask(RETIRE, &RetireWorker { name: name.parse().unwrap(), store, epoch }).await
+    }
+
+    async fn purge(&self) -> Result<(), ErrorCode> {
+        self.ask(PURGE, &Nothing {}).await.map(drop)
+    }
+
+    fn record(&self, change: impl FnOnce(&mut Option<Recorded>)) {
+        self.told.send_modify(|told| change(&mut told.recorded));
     }
 }
 
@@ -76,4 +89,102 @@ async fn a_foreman_that_believes_a_deposed_director_loses_the_directory() {
     let (state, left) = world.left("storage-2").await;
     assert_eq!(state, None);
     assert!(!left.contains(&"storage-2".to_owned()), "{left:?}");
+}
+
+#[tokio::test]
+async fn a_purge_succeeds_only_once_no_unused_directory_is_left() {
+    let world = World::start(Runtime::real(), true).await;
+    world.make("storage-2", NAMED).await;
+    world.purge().await.unwrap();
+
+    for (name, store) in [("storage-3", StoreId(0x77)), ("log-2", StoreId(0x78))] {
+        world.make(name, store).await;
+        let refusal = world.try_ask(PURGE, &Nothing {}).await.unwrap_err();
+        assert!(refusal.may_pass() && refusal.to_string().contains(name), "{refusal}");
+        assert_eq!(world.left(name).await.0, Some(WorkerState::Up));
+
+        world.retire(name, store, LATEST).await.unwrap();
+        assert_eq!(tokio::join!(world.purge(), world.purge()), (Ok(()), Ok(())));
+        let entries = world.disk.list(&world.directory).unwrap();
+        assert!(entries.iter().all(|entry| !entry.contains(name)), "{entries:?}");
+    }
+    assert_eq!(world.left("storage-2").await.1, ["storage-2"]);
+
+    // The foreman cannot reach the directory of a worker that something else has started.
+    world.announce("storage-4".parse().unwrap(), StoreId(0x79)).await;
+    assert_eq!(world.purge().await, Err(ErrorCode::Forbidden));
+}
+
+#[tokio::test]
+async fn a_purge_keeps_a_directory_that_may_be_a_last_resort() {
+    let world = World::start(Runtime::real(), true).await;
+    world.make("storage-3", StoreId(0x77)).await;
+    world.retire("storage-3", StoreId(0x77), LATEST).await.unwrap();
+    let healthy = world.told.borrow().recorded.clone().unwrap();
+
+    let mut lacks_copy = healthy.clone();
+    lacks_copy.config.layout.storage_teams[1].members.pop();
+    let mut lost_commits = healthy.clone();
+    lost_commits.config.versions.loss_floor = Some(Version(7));
+    let mut abandoned = healthy.clone();
+    abandoned.config.sharding.origins.push(TagOrigin {
+        tag: Tag(1),
+        parents: Vec::new(),
+        epoch: Epoch(7),
+        recovery_version: Version(7),
+        first_version: Version(8),
+    });
+
+    for (state, code) in [
+        (None, ErrorCode::NotReady),
+        (Some(lacks_copy), ErrorCode::NotReady),
+        (Some(lost_commits), ErrorCode::Forbidden),
+        (Some(abandoned), ErrorCode::Forbidden),
+    ] {
+        world.record(|recorded| *recorded = state);
+        assert_eq!(world.purge().await, Err(code));
+        assert_eq!(world.left("storage-3").await.1.len(), 1);
+    }
+
+    world.record(|recorded| *recorded = Some(healthy));
+    world.purge().await.unwrap();
+    assert!(world.left("storage-3").await.1.is_empty());
+}
+
+#[tokio::test]
+async fn a_purge_deletes_a_damaged_directory_once_it_is_replaced() {
+    let world = World::start(Runtime::real(), true).await;
+    world.make("storage-2", NAMED).await;
+    let damaged = format!("storage-2.damaged-{}", Runtime::real().unix_ms());
+    let path = world.directory.join(&damaged);
+    world.disk.rename(&world.directory.join("storage-2"), &path).unwrap();
+    let store = Manifest::read(&world.disk, &path).unwrap().unwrap().store;
+    let set_member = |store| {
+        world.record(|recorded| {
+            recorded.as_mut().unwrap().config.layout.storage_teams[1].members[0].store = store;
+        });
+    };
+
+    set_member(store);
+    assert_eq!(world.purge().await, Err(ErrorCode::NotReady));
+    assert_eq!(world.left("storage-2").await.1, [damaged]);
+
+    set_member(StoreId(0x2001));
+    world.purge().await.unwrap();
+    assert!(world.left("storage-2").await.1.is_empty());
+}
+
+#[tokio::test]
+async fn a_deletion_that_a_crash_has_interrupted_is_finished() {
+    let mut world = World::start(Runtime::real(), false).await;
+    world.make("storage-2", NAMED).await;
+    let rest = format!("removed-0-storage-1.damaged-{}/1.data", Runtime::real().unix_ms());
+    world.restart(|disk, node| disk.write_file(&node.join(rest), b"secret").unwrap()).await;
+
+    let deleted = async {
+        while world.left("storage-2").await.1 != ["storage-2"] {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(Duration::from_secs(20), deleted).await.unwrap();
 }

@@ -1,10 +1,12 @@
 //! Status, MemberList, MoveLeader, Alarm and Defragment. `cluster::etcd_members` defines members, the leader and alarms.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::time::Duration;
 
 use futures::future::{join_all, join3};
-use plinth_api::coordinator::{MOVE_LEADER, MoveLeader};
+use plinth_api::coordinator::{MOVE_LEADER, MoveLeader, NODES};
+use plinth_api::foreman::PURGE;
 use plinth_api::storage::DEFRAGMENT;
 use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_etcd::{
@@ -13,7 +15,8 @@ use plinth_etcd::{
     MoveLeaderResponse, Status, StatusRequest, StatusResponse,
 };
 use plinth_service::Caller;
-use plinth_types::{NodeId, ServiceRef};
+use plinth_system_config::{NodeState, Recorded};
+use plinth_types::{NodeId, ServiceKind, ServiceRef};
 use tokio::time::{Instant, sleep};
 
 use super::call::RAFT_TERM;
@@ -32,6 +35,8 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFRAGMENT_TIME: Duration = Duration::from_hours(1);
 /// Defragment fails this long before its client's deadline, so that the client learns the reason.
 const DEFRAGMENT_MARGIN: Duration = Duration::from_millis(250);
+/// The pause before Defragment asks the foremen again.
+const PURGE_PAUSE: Duration = Duration::from_millis(500);
 /// The longest time for which a move of the leadership is attempted.
 const MOVE_TIME: Duration = Duration::from_secs(10);
 /// The time limit of one attempt, which a follower may forward.
@@ -175,8 +180,9 @@ fn bad_transferee(reason: &str) -> Error {
     Status::new(code, format!("{message}: {reason}")).into()
 }
 
-/// Has every storage rewrite its value files that have garbage. An operator takes success to mean
-/// that deleted values have left the disks, so the call fails unless every storage has finished.
+/// Has every storage rewrite its value files that have garbage, and every foreman delete its unused
+/// directories. An operator takes success to mean that deleted values have left the disks, so the
+/// call fails unless all of them have finished.
 pub(super) async fn defragment(
     call: &Call,
     _: DefragmentRequest,
@@ -188,6 +194,7 @@ pub(super) async fn defragment(
         Some(timeout) => timeout.saturating_sub(DEFRAGMENT_MARGIN.min(timeout / 4)),
         None => DEFRAGMENT_TIME,
     };
+    let deadline = began + time;
     let time = time.saturating_sub(began.elapsed());
 
     let teams = &topology.live.recorded.config.layout.storage_teams;
@@ -208,6 +215,8 @@ pub(super) async fn defragment(
 
     let obstacles: Vec<String> = join_all(calls).await.into_iter().flatten().collect();
     if obstacles.is_empty() {
+        // Old copies may go only now that every member of every team has shown that it works.
+        purge_nodes(call, &topology.live.recorded, deadline).await?;
         return Ok(DefragmentResponse { header: call.header(0) });
     }
 
@@ -220,13 +229,66 @@ pub(super) async fn defragment(
     Err(Status::new(Code::FailedPrecondition, message).into())
 }
 
-fn describe_unfinished(storage: &ServiceRef, error: &CallError) -> String {
+/// Has the foremen delete their unused directories, and waits for those that are not ready to.
+async fn purge_nodes(call: &Call, recorded: &Recorded, deadline: Instant) -> Result<(), Error> {
+    let peers = call.context().peers();
+    loop {
+        let nodes = call.server().gateway.coordinators().ask(&NODES).await?;
+        let reports = nodes.body.nodes;
+
+        // A node without a report may have old directories, unless an operator has removed it.
+        let mut obstacles = Vec::new();
+        for (node, entry) in &recorded.config.nodes {
+            let keeps_data = entry.kinds.contains(&ServiceKind::Storage)
+                || entry.kinds.contains(&ServiceKind::Log);
+            let is_silent = reports.iter().all(|report| report.node != *node);
+            if keeps_data && is_silent && entry.standing != NodeState::Removed {
+                obstacles.push(format!("{node}: its foreman is down: start or remove the node"));
+            }
+        }
+        let mut may_pass = obstacles.is_empty();
+
+        let time = deadline.saturating_duration_since(Instant::now());
+        let calls = reports.iter().map(|report| async move {
+            let foreman = Target::from(&report.foreman);
+            (&report.node, peers.call(&foreman, &PURGE, &Nothing {}, None, time).await)
+        });
+        for (node, result) in join_all(calls).await {
+            let Err(error) = result else { continue };
+            may_pass &= error.may_pass();
+            obstacles.push(match &error {
+                CallError::Problem(problem)
+                    if matches!(problem.code, ErrorCode::NotReady | ErrorCode::Forbidden) =>
+                {
+                    format!("{node}: {}", problem.detail)
+                }
+                _ => format!("{node}: {}", describe_unfinished(&"its foreman", &error)),
+            });
+        }
+        if obstacles.is_empty() {
+            return Ok(());
+        }
+
+        // An attempt without time would replace the foremen's reasons by a timeout.
+        if !may_pass || Instant::now() + 2 * PURGE_PAUSE >= deadline {
+            let message = format!(
+                "plinth: the defragmentation is unfinished, because unused directories may still \
+                 hold deleted values: {}",
+                obstacles.join("; ")
+            );
+            return Err(Status::new(Code::FailedPrecondition, message).into());
+        }
+        sleep(PURGE_PAUSE).await;
+    }
+}
+
+fn describe_unfinished(service: &impl Display, error: &CallError) -> String {
     if error.is_late() {
-        format!("{storage} has not finished yet")
+        format!("{service} has not finished yet")
     } else if error.code() == Some(ErrorCode::NotFound) {
-        format!("{storage} must be upgraded first")
+        format!("{service} must be upgraded first")
     } else {
-        format!("{storage} has failed ({error})")
+        format!("{service} has failed ({error})")
     }
 }
 

@@ -225,6 +225,55 @@ fn a_node_that_never_returns_is_replaced_while_puts_go_on_and_is_used_again_when
     cluster.stop()
 }
 
+#[test]
+fn a_defragmentation_deletes_the_directories_that_a_replaced_node_has_kept() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    prepare(directory.path(), 4)?;
+    // The coordinators have the first three of these ports.
+    let etcd_port = coordinator_ports(4)?[3];
+    let mut command = up(directory.path(), 3)?;
+    command.args(["--gateway-port", &free_port()?.to_string()]);
+    command.args(["--etcd-port", &etcd_port.to_string()]);
+    let cluster = Cluster::run(command, directory.path())?;
+    let defragment = || {
+        let url = format!("http://127.0.0.1:{etcd_port}/v3/maintenance/defragment");
+        // The director keeps a replaced log for a minute.
+        let request = cluster.http().post(url).timeout(Duration::from_secs(150));
+        let response = request.body("{}").send()?;
+        anyhow::Ok((response.status(), response.text()?))
+    };
+
+    cluster.put(cluster.gateway()?, "secret", &"x".repeat(1_000))?;
+    is_everywhere(&cluster, &["secret".to_owned()])?;
+    let node = directory.path().join(LOST);
+    let aside = directory.path().join("aside");
+    let old_manifest = std::fs::read(node.join("storage-1/manifest.json"))?;
+
+    // Every storage of the layout runs, but the lost node still has its copy.
+    lose(&cluster, &node, &aside)?;
+    whole_without(&cluster, LOST)?;
+    eventually("a failure that names the node", || {
+        let (status, text) = defragment()?;
+        ensure!(!status.is_success() && text.contains(&format!("{LOST}: its foreman")), "{text}");
+        Ok(())
+    })?;
+
+    come_back(&node, &aside)?;
+    eventually("a defragmentation", || {
+        let (status, text) = defragment()?;
+        ensure!(status.is_success(), "{text}");
+        Ok(())
+    })?;
+    for entry in std::fs::read_dir(&node)? {
+        let path = entry?.path();
+        let manifest = std::fs::read(path.join("manifest.json")).unwrap_or_default();
+        ensure!(manifest != old_manifest, "{} is the replaced storage", path.display());
+        ensure!(!path.to_string_lossy().contains("/removed-"), "{} is left", path.display());
+    }
+    ensure!(cluster.get(cluster.gateway()?, "secret")?.is_some());
+    cluster.stop()
+}
+
 /// How many of these are on each node, without the one node that has none.
 fn by_node<'s>(services: impl Iterator<Item = &'s ServiceRef>) -> Vec<usize> {
     let mut nodes = std::collections::BTreeMap::<String, usize>::new();
