@@ -13,9 +13,11 @@
 //! | `http`; `etcd` | the two front ends: their messages, planners and handlers. Neither imports the other. |
 //! | `usage` | the metrics of connections, watches and leases |
 //! | `gateway` | the state that the front ends share, and the limit on requests |
-//! | `core`; `cluster` | the database, the memory of responses, leases and watches; the view of the control plane |
+//! | `cluster` | the view of the control plane |
+//! | `import` | the rows and steps of an import of etcd |
+//! | `core` | the database, the memory of responses, leases and watches |
 //! | `activity` | the record of slow requests, and of busy keys and users |
-//! | `access`; `import_row` | authentication, passwords, grants, quotas, tenants and their limits; the stored state of an import |
+//! | `access` | authentication, passwords, grants, quotas, tenants and their limits |
 //! | `faults` | the deliberate bugs of the simulation |
 //!
 //! A front end reaches data only through a `Scoped`, which requires a `Principal`, and only `access` can create one.
@@ -43,7 +45,7 @@ mod etcd;
 mod faults;
 mod gateway;
 mod http;
-mod import_row;
+mod import;
 mod usage;
 
 pub use access::token_hash;

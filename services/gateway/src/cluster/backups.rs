@@ -15,7 +15,7 @@ use super::coordinators::{CHANGE, Coordinators};
 use crate::access::RoleCheck;
 use crate::config::Config;
 use crate::errors::{IMPORT_REMEDY, UNFINISHED_IMPORT};
-use crate::import_row::ImportRow;
+use crate::import::row::ImportRow;
 
 /// A backup or a standby is reported once its newest point is this old, in milliseconds.
 pub(super) const BEHIND_MS: u64 = 60_000;

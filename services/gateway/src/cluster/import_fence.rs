@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::coordinators::{ASK, CHANGE, Coordinators};
 use super::readiness::Readiness;
-use crate::import_row::ImportRow;
+use crate::import::row::ImportRow;
 
 /// The time in which all gateways learn of a new fence, as for the restore of a backup.
 const SETTLE: Duration = Duration::from_secs(1);

@@ -16,13 +16,11 @@
 //! | `locks` | queues the contenders of locks and elections |
 //! | `renewals` | collects many callers' renewals into one commit |
 //! | `watch` | shares each shard's changes among its watchers |
-//! | `import` | stores keys with the revisions that they had in etcd |
 
 pub(crate) mod admission;
 mod counts;
 pub(crate) mod engine;
 pub(crate) mod held_slot;
-pub(crate) mod import;
 mod large_keys;
 mod lease_holders;
 pub(crate) mod lease_ids;

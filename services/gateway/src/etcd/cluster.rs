@@ -25,9 +25,9 @@ use super::convert::etcd_revision;
 use super::error::Error;
 use super::server::{Server, member_id};
 use crate::cluster::{Alarm, EtcdSurvey};
-use crate::core::import::has_unfinished_import;
 use crate::core::revisions::estimated_revision;
 use crate::errors::{failed, unfinished_import};
+use crate::import::has_unfinished_import;
 
 /// The time limit for reading the revision, if that needs a storage. Status must respond while none does.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -36,12 +36,12 @@ use super::call::{Call, Effect, Responses};
 use super::convert::{etcd_key_range, etcd_key_value, etcd_revision};
 use super::error::Error;
 use super::patience::patiently;
-use crate::core::import::unfinished_import;
 use crate::core::lease_ids::{etcd_lease_id, is_etcd_lease};
 use crate::core::reader::{At, PAGE_ROWS, Reader};
 use crate::errors::IMPORT_REMEDY;
 use crate::gateway::Gateway;
-use crate::import_row::{ImportRow, imported_keys};
+use crate::import::row::{ImportRow, imported_keys};
+use crate::import::unfinished_import;
 
 /// The memory for sorting. Each API of a gateway makes one snapshot at a time, so no budget counts it.
 const SORT_BYTES: usize = 16 << 20;

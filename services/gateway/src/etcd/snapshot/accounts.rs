@@ -18,8 +18,8 @@ use plinth_system_config::{
 };
 use plinth_types::{Key, KeyRange, UserName};
 
-use crate::core::import::accounts::own_role;
 use crate::etcd::auth::permission;
+use crate::import::accounts::own_role;
 
 /// The caller who saves a snapshot.
 pub(super) struct Saver {

@@ -18,13 +18,13 @@ use tokio::time::timeout;
 use utoipa_axum::routes;
 
 use super::backup::refuses_empty_prefix;
-use crate::core::import::check_prefix;
 use crate::errors::invalid;
 use crate::etcd::{Exporter, export_snapshot};
 use crate::gateway::Gateway;
 use crate::http::routes::admission::Admitted;
 use crate::http::routes::codes::READ;
 use crate::http::state::HttpGateway;
+use crate::import::check_prefix;
 
 /// A handler must respond within a minute. A snapshot that takes longer than this is completed behind the response's head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(40);

@@ -1,4 +1,4 @@
-//! The steps of `plinth import` for an etcd or a snapshot. `core::import` describes their phases.
+//! The steps of `plinth import` for an etcd or a snapshot. `import` describes their phases.
 
 use std::time::Duration;
 
@@ -15,15 +15,13 @@ use utoipa_axum::routes;
 
 use crate::access::Principal;
 use crate::cluster::{CHANGE, ImportFence};
-use crate::core::import;
-use crate::core::import::accounts::Installation;
-use crate::core::import::{
-    Importer, Phase, Position, check_prefix, is_prefix_fenced, version_floor,
-};
 use crate::http::parse::NoBody;
 use crate::http::routes::admission::Admitted;
 use crate::http::routes::codes::{COMMIT, READ};
 use crate::http::state::HttpGateway;
+use crate::import;
+use crate::import::accounts::Installation;
+use crate::import::{Importer, Phase, Position, check_prefix, is_prefix_fenced, version_floor};
 
 /// How long the coordinators may take to accept an order.
 const ORDER: Duration = Duration::from_secs(3);

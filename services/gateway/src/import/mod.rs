@@ -30,6 +30,7 @@
 //! - Only an import of the same prefix takes it over.
 
 pub(crate) mod accounts;
+pub(crate) mod row;
 mod tenant;
 
 use std::time::Duration;
@@ -45,10 +46,10 @@ use plinth_system_config::backup::Restore;
 use plinth_types::{COMPACTED_KEY, KEY_LIMIT, Key, KeyRange, Mutation, Row, Value, Version};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::engine::Scoped;
-use super::lease_ids::stored_lease_id;
+use crate::core::engine::Scoped;
+use crate::core::lease_ids::stored_lease_id;
 use crate::errors::{failed, invalid};
-use crate::import_row::{ImportRow, delete_command, imported_keys};
+use crate::import::row::{ImportRow, delete_command, imported_keys};
 
 const ID_LIMIT: usize = 64;
 /// The revisions that etcd may still reach after the import without meeting the cluster's.

@@ -1,4 +1,4 @@
-//! The row that describes the latest import of etcd. `core::import` writes it, and status reads it too.
+//! The row that describes the latest import of etcd. `import` writes it, and status reads it too.
 
 use std::time::Duration;
 

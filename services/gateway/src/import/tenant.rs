@@ -18,7 +18,7 @@ use super::{CONCURRENT_REVOCATIONS, refused, version_floor};
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::{etcd_lease_id, stored_lease_id};
 use crate::errors::{failed, invalid};
-use crate::import_row::ImportRow;
+use crate::import::row::ImportRow;
 
 fn mark_key(suffix: &[u8]) -> Key {
     Key::from([IMPORT_KEY, b"/lease/".as_slice(), suffix].concat())
