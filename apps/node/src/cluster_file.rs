@@ -9,7 +9,7 @@ use std::str::FromStr;
 use anyhow::{Context as _, bail, ensure};
 use plinth_api::Target;
 pub use plinth_gateway::token_hash;
-use plinth_system_config::backup::Restore;
+use plinth_system_config::backup::Fence;
 use plinth_system_config::{
     Authentication, BOUNDARY_BYTES, MOST_SHARDS, Parameters, ShardMap, User, check_users,
 };
@@ -93,9 +93,9 @@ pub struct ClusterFile {
 pub struct FromBackup {
     /// The value of `--at`, by which a repeated command is recognized.
     pub at: Option<String>,
-    /// The plan. Earlier releases stored a standby's plan as `standby_of`.
-    #[serde(alias = "standby_of")]
-    pub restore: Restore,
+    /// The cluster's first fence, with the plan. Earlier releases stored a standby's as `standby_of`.
+    #[serde(rename = "restore", alias = "standby_of")]
+    pub fence: Fence,
     /// The shard boundaries that an operator had set in the original. The new cluster begins with them, and keeps them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub boundaries: BTreeSet<Key>,
@@ -108,7 +108,7 @@ impl FromBackup {
     /// Returns true if the cluster is founded as a standby. It may have been promoted since.
     #[must_use]
     pub const fn is_standby(&self) -> bool {
-        self.restore.standby.is_some()
+        matches!(self.fence, Fence::Standby { .. })
     }
 
     /// Returns the first shards of the new cluster, if the original had manual boundaries.
@@ -385,13 +385,13 @@ mod tests {
             include_bytes!("../../../libs/system-config/tests/golden/config-level-11.json");
         let config: plinth_system_config::SystemConfig<ServiceRef> =
             plinth_system_config::decode_stored(stored).unwrap();
-        let (restore, users) = (config.backups.restore.unwrap(), config.users);
+        let (fence, users) = (config.backups.fence.unwrap(), config.users);
         let mut cluster = ClusterFile { users: users.clone(), ..file(&[]) };
         assert!(!cluster.first_users().is_empty());
 
         for (has_users, expected) in [(false, users), (true, BTreeMap::new())] {
-            let (restore, boundaries) = (restore.clone(), BTreeSet::new());
-            cluster.from = Some(FromBackup { at: None, restore, boundaries, has_users });
+            let (fence, boundaries) = (fence.clone(), BTreeSet::new());
+            cluster.from = Some(FromBackup { at: None, fence, boundaries, has_users });
             let read = ClusterFile::parse(&serde_json::to_string(&cluster).unwrap()).unwrap();
             assert_eq!(read.first_users(), expected);
 
@@ -406,9 +406,9 @@ mod tests {
             include_bytes!("../../../libs/system-config/tests/golden/config-level-22.json");
         let config: plinth_system_config::SystemConfig<ServiceRef> =
             plinth_system_config::decode_stored(stored).unwrap();
-        let restore = config.backups.restore.unwrap();
+        let fence = config.backups.fence.unwrap();
         let boundaries = BTreeSet::from([Key::from("m")]);
-        let from = Some(FromBackup { at: None, restore, boundaries, has_users: true });
+        let from = Some(FromBackup { at: None, fence, boundaries, has_users: true });
         let cluster = ClusterFile { from, ..file(&[]) };
 
         let written = serde_json::to_string(&cluster).unwrap();

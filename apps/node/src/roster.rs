@@ -309,7 +309,7 @@ fn director_config(
     let parameters = cluster.parameters.founded_on(cluster.initial_nodes.len());
     let shards = cluster.from.as_ref().and_then(FromBackup::shards).unwrap_or(tuning.first_shards);
     let most_storages = if shards.is_split() { cluster.initial_nodes.len() } else { usize::MAX };
-    let restore = cluster.from.as_ref().map(|from| from.restore.clone());
+    let restore = cluster.from.as_ref().map(|from| from.fence.clone());
 
     plinth_director::Config {
         coordinators: cluster.targets(),

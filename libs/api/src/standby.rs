@@ -1,6 +1,6 @@
 //! A standby cluster, as the administrator observes and promotes it.
 
-use plinth_system_config::backup::{Backups, Point};
+use plinth_system_config::backup::{Fence, Point};
 use plinth_types::{ClusterId, Version};
 use serde::{Deserialize, Serialize};
 
@@ -134,10 +134,10 @@ pub struct PromoteRequest {
     pub min_version: Option<Version>,
 }
 
-/// Returns the error with which a standby refuses a request, or `None` if the cluster is no standby.
+/// Returns the error with which a standby refuses a request, or `None` for any other fence.
 #[must_use]
-pub fn refusal(backups: &Backups) -> Option<Problem> {
-    let detail = match backups.standby()?.demoted_in {
+pub fn refusal(fence: &Fence) -> Option<Problem> {
+    let detail = match fence.standby()?.demoted_in {
         Some(_) => "this cluster is a standby, because another has been promoted in its place",
         None => "this cluster is a standby",
     };

@@ -59,7 +59,7 @@ pub use jobs::{
     LongReads, Order, OrderChange, Readers, StandbyView, clear_import_undo, import_undo,
     standby_view,
 };
-pub use plan::{At, original_config, plan, plan_standby};
+pub use plan::{At, StandbyPlan, original_config, plan, plan_standby};
 pub use replay::{Replay, Step};
 pub use store::Store;
 pub use time::{format_point, format_time, parse_time};

@@ -58,7 +58,7 @@ pub(crate) fn may_hide_promotion(claims: &[Successor]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use plinth_system_config::backup::Standby;
+    use plinth_system_config::backup::{Fence, Standby};
     use plinth_system_config::decode_stored;
     use plinth_types::ConfigVersion;
 
@@ -94,7 +94,8 @@ mod tests {
             interval_ms: None,
             promotion: None,
         };
-        demoted.backups.restore.as_mut().unwrap().standby = Some(Box::new(standby));
+        let restore = demoted.backups.restore().unwrap().clone();
+        demoted.backups.fence = Some(Fence::Standby { restore, standby: Box::new(standby) });
         assert!(!has_succession(&demoted, false));
         assert!(has_succession(&demoted, true));
     }

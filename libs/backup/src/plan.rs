@@ -55,13 +55,22 @@ pub async fn plan(store: &Store, timeline: Option<&str>, at: At) -> Result<Resto
     plan_among(store, timeline.map_or(Among::All, Among::Timeline), at).await
 }
 
+/// The founding of a standby.
+#[derive(Clone, Debug)]
+pub struct StandbyPlan {
+    /// The newest state of the primary.
+    pub plan: RestorePlan,
+    /// The standby's first settings.
+    pub standby: Box<Standby>,
+}
+
 /// Plans a new standby of the cluster that writes the newest continuous backup, or that has written `timeline`.
 ///
 /// # Errors
 /// As [`plan`]; also if that cluster could not notice the standby's promotion.
-pub async fn plan_standby(store: &Store, timeline: Option<&str>) -> Result<RestorePlan, Error> {
+pub async fn plan_standby(store: &Store, timeline: Option<&str>) -> Result<StandbyPlan, Error> {
     let among = timeline.map_or(Among::Continuous, Among::Timeline);
-    let mut plan = plan_among(store, among, At::Latest).await?;
+    let plan = plan_among(store, among, At::Latest).await?;
     let config = original_config(store, &plan.restore).await?;
     let refused = |why: &dyn std::fmt::Display| {
         Error::Refused(format!(
@@ -76,7 +85,7 @@ pub async fn plan_standby(store: &Store, timeline: Option<&str>) -> Result<Resto
     let backup = config.backups.continuous.as_ref();
     let backup = backup.ok_or_else(|| refused(&"run `plinth backup start` there first"))?;
 
-    plan.restore.standby = Some(Box::new(Standby {
+    let standby = Box::new(Standby {
         since: ConfigVersion::default(),
         primary: config.tenure(),
         demoted_in: None,
@@ -85,8 +94,8 @@ pub async fn plan_standby(store: &Store, timeline: Option<&str>) -> Result<Resto
         retention_ms: backup.retention_ms,
         interval_ms: backup.interval_ms,
         promotion: None,
-    }));
-    Ok(plan)
+    });
+    Ok(StandbyPlan { plan, standby })
 }
 
 /// The timelines that a restore may use.
@@ -159,7 +168,6 @@ pub(crate) async fn plan_among(
         config_object: Object::Segment(config_segment).name(&newest.id),
         version_floor: version_floor(all.iter().filter_map(Timeline::end), store.runtime.unix_ms()),
         target: None,
-        standby: None,
     };
     let (snapshot_rows, objects, bytes) = (manifest.rows, survey.objects, survey.bytes);
     Ok(RestorePlan { restore, snapshot_rows, objects, bytes })

@@ -277,7 +277,7 @@ pub(crate) mod tests {
     pub(crate) fn sample() -> Config {
         let stored = include_bytes!("../../system-config/tests/golden/config-level-11.json");
         let mut config: Config = decode_stored(stored).unwrap();
-        config.backups.restore = None;
+        config.backups.fence = None;
         config
     }
 

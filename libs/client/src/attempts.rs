@@ -112,8 +112,11 @@ impl<'a> Attempts<'a> {
         }
 
         // This also stops the expiry of leases and idempotency records, whose rows are incomplete until the end.
-        if topology.backups().whole_restore().is_some() && !self.followed.is_restorer {
-            if let Some(refusal) = standby::refusal(topology.backups()) {
+        if let Some(fence) = topology.fence()
+            && fence.whole_restore().is_some()
+            && !self.followed.is_restorer
+        {
+            if let Some(refusal) = standby::refusal(fence) {
                 return Err(ClientError::Refused(Box::new(refusal)));
             }
             let detail = "the cluster is being restored from a backup".to_owned();

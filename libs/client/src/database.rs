@@ -112,7 +112,7 @@ impl Database {
     /// Returns true if the cluster is known to be a standby. It then refuses every client but [that](Database::for_restore).
     #[must_use]
     pub fn is_standby(&self) -> bool {
-        self.env().followed.look(|it| it.backups().standby().is_some()) == Some(true)
+        self.env().followed.look(|topology| topology.is_standby()) == Some(true)
     }
 
     /// Returns a handle whose transactions fail to commit with `not_ready` during an import of etcd, or if they write the

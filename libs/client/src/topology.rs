@@ -11,7 +11,7 @@ use plinth_api::layout_updates::{LAYOUT_UPDATE, LayoutUpdateQuery};
 use plinth_api::{CallError, ErrorCode, Nothing, Problem, Target, coordinator};
 use plinth_runtime::Scope;
 use plinth_service::{KnownCoordinators, Peers};
-use plinth_system_config::backup::Backups;
+use plinth_system_config::backup::{Backups, Fence};
 use plinth_system_config::{Feature, SERVED_LEVEL, Service, SystemConfig};
 use plinth_types::{Epoch, KeyRange, Pid, Tag};
 use tokio::sync::{Notify, watch};
@@ -48,10 +48,22 @@ impl Topology {
         self.live.config.layout.epoch
     }
 
-    /// Returns the cluster's backup settings and its restore in progress.
+    /// Returns the cluster's backup settings, and where its keys came from.
     #[must_use]
     pub fn backups(&self) -> &Backups {
         &self.live.recorded.config.backups
+    }
+
+    /// Returns the fence of the restore, import or standby that owns some of the keys.
+    #[must_use]
+    pub fn fence(&self) -> Option<&Fence> {
+        self.backups().fence.as_ref()
+    }
+
+    /// Returns true if the cluster is a standby.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        matches!(self.fence(), Some(Fence::Standby { .. }))
     }
 
     /// The commit proxy that the random number `affinity` selects: each client keeps to one, and all of them

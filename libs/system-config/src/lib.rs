@@ -16,16 +16,17 @@ mod model;
 mod old_data;
 mod validation;
 
-/// The configuration of backups, restores and standbys, and the rules for changing it.
+/// The configuration of backups and of the fence of a restore, an import or a standby, and
+/// the rules for changing it.
 pub mod backup {
     pub use crate::change::backup::{
         BackupChange, INTERVAL_MS, LEAST_RETENTION_MS, check_interval,
     };
     pub use crate::change::backup_error::BackupError;
     pub use crate::change::standby::{PrimarySettings, StandbyChange};
-    pub use crate::model::backup::{
-        Backups, Continuous, ImportedRange, Location, Origin, Point, Restore, Target, Unfenced,
-    };
+    pub use crate::model::backup::{Backups, Continuous, ImportedRange, Origin, Unfenced};
+    pub use crate::model::fence::{Fence, Import};
+    pub use crate::model::restore::{Location, Point, Restore, Target};
     pub use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
 }
 

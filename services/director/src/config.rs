@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth_api::Target;
-use plinth_system_config::backup::Restore;
+use plinth_system_config::backup::Fence;
 use plinth_system_config::{Authentication, Parameters, ShardMap, User};
 use plinth_types::UserName;
 
@@ -26,7 +26,7 @@ pub struct Config {
     /// The format level that a new cluster begins with, unless it is too low to serve.
     pub format_level: u32,
     /// The backup that a new cluster restores.
-    pub restore: Option<Restore>,
+    pub restore: Option<Fence>,
     /// The users that a new cluster begins with.
     pub users: BTreeMap<UserName, User>,
     /// The switch for authentication that a new cluster begins with.

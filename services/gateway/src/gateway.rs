@@ -26,6 +26,7 @@ use crate::core::UserLoad;
 use crate::core::admission::WriteGate;
 use crate::core::engine::Engine;
 use crate::core::pool::{Claim, Pool};
+use crate::import::Imports;
 
 /// How long an administrative request waits for a starting gateway to learn the configuration.
 const START: Duration = Duration::from_secs(1);
@@ -42,6 +43,7 @@ struct Inner {
     client_certificates: Option<ClientCertificates>,
     gatekeeper: Arc<Gatekeeper>,
     engine: Engine,
+    imports: Imports,
     observer: Arc<Observer>,
     rejoin: Arc<RejoinProbe>,
     tenants: Tenants,
@@ -82,6 +84,7 @@ impl Gateway {
             &config,
         );
         let long_reads = engine.long_reads().clone();
+        let imports = Imports::new(database.clone());
         let tokens = Arc::clone(&gatekeeper);
         let observer = Arc::new(Observer {
             context: context.clone(),
@@ -110,6 +113,7 @@ impl Gateway {
         Ok(Gateway(Arc::new(Inner {
             client_certificates,
             engine,
+            imports,
             rejoin: RejoinProbe::new(Arc::clone(&observer), foreman),
             observer,
             tenants: Tenants::new(context.runtime().clone(), gatekeeper.known_config()),
@@ -146,6 +150,10 @@ impl Gateway {
 
     pub(crate) fn engine(&self) -> &Engine {
         &self.0.engine
+    }
+
+    pub(crate) fn imports(&self) -> &Imports {
+        &self.0.imports
     }
 
     pub(crate) fn recorder(&self) -> &Recorder {

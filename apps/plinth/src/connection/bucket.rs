@@ -16,7 +16,7 @@ use plinth_backup::{
 use plinth_foreman::preparation;
 use plinth_node::cluster_file::{ClusterFile, FromBackup};
 use plinth_runtime::Runtime;
-use plinth_system_config::backup::Location;
+use plinth_system_config::backup::{Fence, Location, Standby};
 use plinth_system_config::{Parameters, WORKERS_PER_NODE};
 use plinth_types::{Key, Version};
 use serde::{Deserialize, Serialize};
@@ -87,6 +87,9 @@ pub(crate) fn describe(
 pub(crate) struct Source {
     at: Option<String>,
     pub(crate) plan: RestorePlan,
+    /// Present if the cluster follows the backup. Such a source is never saved.
+    #[serde(skip)]
+    standby: Option<Box<Standby>>,
     parameters: Parameters,
     boundaries: BTreeSet<Key>,
     has_users: bool,
@@ -108,10 +111,10 @@ impl Source {
         let location = location(url, &args.access)?;
         if cluster_file.exists() && !args.dry_run {
             let is_same = |from: FromBackup| {
+                let Fence::Restore(restore) = &from.fence else { return false };
                 let is_same_timeline =
-                    args.timeline.as_ref().is_none_or(|id| *id == from.restore.timeline);
-                !from.is_standby()
-                    && from.restore.location.url == url
+                    args.timeline.as_ref().is_none_or(|id| *id == restore.timeline);
+                restore.location.url == url
                     && from.at == args.at.map(|at| at.to_string())
                     && is_same_timeline
             };
@@ -123,11 +126,13 @@ impl Source {
             return Ok(None);
         }
 
-        let (mut plan, original, has_users) = with_store(&location, async |store| {
+        let (mut plan, standby, original, has_users) = with_store(&location, async |store| {
             let timeline = args.timeline.as_deref();
-            let plan = match args.is_standby() {
-                true => plan_standby(store, timeline).await?,
-                false => plan(store, timeline, args.at.unwrap_or(At::Latest)).await?,
+            let (plan, standby) = if args.is_standby() {
+                let planned = plan_standby(store, timeline).await?;
+                (planned.plan, Some(planned.standby))
+            } else {
+                (plan(store, timeline, args.at.unwrap_or(At::Latest)).await?, None)
             };
             let original = original_config(store, &plan.restore).await?;
 
@@ -138,7 +143,7 @@ impl Source {
             };
             // Users who are not checked must not displace those of `--users-file`, or the cluster would be open.
             let has_users = !accounts.users.is_empty() && accounts.checks_users();
-            Ok((plan, original, has_users))
+            Ok((plan, standby, original, has_users))
         })?;
         plan.restore.version_floor =
             plan.restore.version_floor.max(Version(args.min_version.unwrap_or(0)));
@@ -146,6 +151,7 @@ impl Source {
         Ok(Some(Source {
             at: args.at.map(|at| at.to_string()),
             plan,
+            standby,
             parameters: original.parameters,
             boundaries: original.sharding.pinned,
             has_users,
@@ -180,7 +186,7 @@ impl Source {
     }
 
     const fn is_standby(&self) -> bool {
-        self.plan.restore.standby.is_some()
+        self.standby.is_some()
     }
 
     /// Describes the state that the new cluster begins with, and whether it follows the backup afterwards.
@@ -212,9 +218,15 @@ impl Source {
             resolvers: original.resolvers.min(workers),
             ..original.clone()
         };
+
+        let restore = self.plan.restore.clone();
+        let fence = match self.standby.clone() {
+            Some(standby) => Fence::Standby { restore, standby },
+            None => Fence::Restore(restore),
+        };
         file.from = Some(FromBackup {
             at: self.at.clone(),
-            restore: self.plan.restore.clone(),
+            fence,
             boundaries: self.boundaries.clone(),
             has_users: self.has_users,
         });

@@ -23,7 +23,9 @@ impl<S> Redact for SystemConfig<S> {
     fn redact(&mut self) {
         // Imports name the prefixes of tenants.
         self.backups.imported.clear();
-        self.backups.restore.take_if(|restore| restore.imported_prefix().is_some());
+        if self.backups.prefix_import().is_some() {
+            self.backups.fence = None;
+        }
 
         self.users.clear();
         // An issuer's mappings name users and people.

@@ -11,7 +11,7 @@ use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
 use plinth_api::space::HistoryHolder;
 use plinth_client::{ClientError, Database};
 use plinth_service::Context;
-use plinth_system_config::backup::{BackupChange, BackupError, Backups, Location};
+use plinth_system_config::backup::{BackupChange, BackupError, Backups, Fence, Location};
 use plinth_telemetry::{Counter, MetricError};
 use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
@@ -139,12 +139,8 @@ impl Agent {
     fn backups(&self) -> Result<Backups, Error> {
         let topology = self.env.topology()?;
         let backups = topology.backups();
-        match backups.whole_restore() {
-            Some(_) if backups.standby().is_some() => Err(refused(&BackupError::Standby)),
-            Some(restore) => Err(refused(&BackupError::Restoring(restore.location.url.clone()))),
-            None if backups.import().is_some() => Err(refused(&BackupError::Importing)),
-            None => Ok(backups.clone()),
-        }
+        backups.check_no_whole_fence().map_err(|error| refused(&error))?;
+        Ok(backups.clone())
     }
 
     async fn order(&self, change: BackupChange) -> Result<(), Error> {
@@ -188,11 +184,12 @@ impl Agent {
     /// The backup is unreachable.
     pub async fn list(&self, location: Option<Location>) -> Result<Timelines, Error> {
         // A standby runs no other job, but knows the backup that it follows.
-        let restore = self.env.topology()?.backups().whole_restore().cloned();
-        let location = match (restore.filter(|it| it.standby.is_some()), location) {
-            (Some(restore), None) => restore.location,
-            (Some(restore), Some(given)) => given.inheriting(&restore.location),
-            (None, given) => self.location(given).await?,
+        let location = match (self.env.topology()?.fence().cloned(), location) {
+            (Some(Fence::Standby { restore, .. }), None) => restore.location,
+            (Some(Fence::Standby { restore, .. }), Some(given)) => {
+                given.inheriting(&restore.location)
+            }
+            (_, given) => self.location(given).await?,
         };
         location.check().map_err(|error| refused(&error))?;
         let store = self.env.open(&location).await?;

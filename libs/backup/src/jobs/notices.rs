@@ -67,7 +67,9 @@ pub(super) fn failures(rows: &Rows, now_ms: u64) -> Vec<JobError> {
 /// Returns the destinations that lack the users of `config`.
 fn outdated(history: &History, config: &Config, cause: Cause) -> Vec<Location> {
     // A cluster has no users until its restore is complete.
-    if history.destinations.is_empty() || config.backups.whole_restore().is_some() {
+    let is_copy =
+        config.backups.fence.as_ref().is_some_and(|fence| fence.whole_restore().is_some());
+    if history.destinations.is_empty() || is_copy {
         return Vec::new();
     }
     // A configuration that `plinth recover` has rebuilt has only this user. The others were lost, not revoked, and the

@@ -35,7 +35,7 @@ mod undo;
 
 use std::time::Duration;
 
-use plinth_system_config::backup::{BackupChange, Restore, Target};
+use plinth_system_config::backup::{BackupChange, Fence, Restore, Target};
 use plinth_telemetry::{backup_span, record_error, step_span};
 use plinth_types::{BACKUP_KEYS, KeyRange, Mutation};
 use tokio::time::sleep;
@@ -69,7 +69,7 @@ async fn run_phases(
     let step = |name| span.in_scope(|| step_span(name, &env.gateway));
     // The configuration can name a restore that is over: it was cancelled, or an order of a former holder came late. The
     // save proves that the row is no older than that configuration.
-    let configured = env.topology()?.backups().restore.clone().filter(|it| !it.is_import());
+    let configured = env.topology()?.backups().restore().cloned();
     claim.save(|_| {}).await?;
     let job = claim.job().await;
     let is_over = |it: &Restore| it.target.is_some() && (it.id != job.id() || !job.is_running());
@@ -236,7 +236,7 @@ fn occupied() -> Error {
 
 /// Makes gateways refuse the target.
 async fn fence(env: &Env, restore: &Restore) -> Result<(), Error> {
-    env.change(BackupChange::BeginRestore(Box::new(restore.clone()))).await?;
+    env.change(BackupChange::BeginRestore(Box::new(Fence::Restore(restore.clone())))).await?;
     sleep(SETTLE).await;
     Ok(())
 }

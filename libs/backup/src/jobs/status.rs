@@ -12,7 +12,7 @@ use super::timeline::TimelineState;
 use super::verification::Verify;
 
 pub(super) fn of(rows: &Rows, backups: &Backups, now_ms: u64) -> BackupStatus {
-    let whole = backups.whole_restore().filter(|it| it.standby.is_none());
+    let whole = backups.restore().filter(|restore| restore.target.is_none());
     let unstarted = || whole.map(|it| Record::new(Restoring::new(it.clone())));
     BackupStatus {
         continuous: backups
@@ -104,7 +104,7 @@ fn verify(record: Record<Verify>) -> JobStatus {
 fn restore(record: Record<Restoring>, backups: &Backups) -> JobStatus {
     let Restoring { restore, phase, percent, rows, bytes, leased_keys, keys, warnings, .. } =
         &record.job;
-    let is_configured = backups.restore.as_ref().is_some_and(|it| it.id == restore.id);
+    let is_configured = backups.restore().is_some_and(|it| it.id == restore.id);
     let (state, failure) = match phase {
         // This gateway does not serve the keys yet.
         _ if is_configured => ("running", None),

@@ -47,9 +47,10 @@ pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake:
 
         // A first job takes a commit, which the gateway's lease clock notices.
         let is_idle = || {
-            let is_unused = env.database.topology().is_some_and(|it| {
-                it.backups().continuous.is_none() && it.backups().restore.is_none()
-            });
+            let is_unused = env
+                .database
+                .topology()
+                .is_some_and(|it| it.backups().continuous.is_none() && it.fence().is_none());
             !has_jobs && is_unused && env.database.last_seen_version() == version
         };
         for _ in 0..IDLE_POLLS {

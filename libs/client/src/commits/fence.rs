@@ -8,18 +8,18 @@
 //! for the latter.
 
 use plinth_api::{ErrorCode, Problem};
-use plinth_system_config::backup::Backups;
+use plinth_system_config::backup::Fence;
 use plinth_types::Mutation;
 
 use crate::error::ClientError;
 
-/// Refuses mutations that the restore or import in progress forbids.
-pub(crate) fn check(backups: &Backups, mutations: &[Mutation]) -> Result<(), ClientError> {
-    let Some(restore) = &backups.restore else { return Ok(()) };
-    let target = restore.range();
+/// Refuses mutations that the fence forbids.
+pub(crate) fn check(fence: Option<&Fence>, mutations: &[Mutation]) -> Result<(), ClientError> {
+    let Some(fence) = fence else { return Ok(()) };
+    let target = fence.keys();
 
     // The import of a whole etcd also owns the leases, whose rows are not in its range.
-    let detail = if backups.import().is_some() {
+    let detail = if matches!(fence, Fence::Import(_)) && fence.is_whole() {
         "an import of etcd has not finished; see `plinth status`"
     } else if mutations.iter().any(|it| target.intersection(&it.range()).is_some()) {
         "some of these keys are being restored from a backup (see `plinth backup status`), or imported"
@@ -31,13 +31,13 @@ pub(crate) fn check(backups: &Backups, mutations: &[Mutation]) -> Result<(), Cli
 
 #[cfg(test)]
 mod tests {
-    use plinth_system_config::backup::{Point, Restore, Target};
-    use plinth_types::{Key, KeyRange};
+    use plinth_system_config::backup::{Import, Location, Point, Restore, Target};
+    use plinth_types::{Key, KeyRange, Version};
 
     use super::*;
 
-    fn allows(restore: Option<&Restore>, mutation: Mutation) -> bool {
-        check(&Backups { restore: restore.cloned(), ..Backups::default() }, &[mutation]).is_ok()
+    fn allows(fence: Option<&Fence>, mutation: Mutation) -> bool {
+        check(fence, &[mutation]).is_ok()
     }
 
     #[test]
@@ -45,19 +45,29 @@ mod tests {
         let clear = |key: &str| Mutation::Clear { key: key.into() };
         assert!(allows(None, clear("b/1")));
 
-        let import = Restore::of_import(1, Point::default());
+        let import = Fence::Import(Import::new(1, Point::default(), None));
         let lease = Mutation::Clear { key: Key::from_static(b"\xff/leases/1") };
         assert!(!allows(Some(&import), clear("b/1")));
         assert!(!allows(Some(&import), lease.clone()));
 
-        let tenant = import.clone().limited_to("b/".into());
+        let tenant = Fence::Import(Import::new(1, Point::default(), Some("b/".into())));
         assert!(!allows(Some(&tenant), clear("b/1")));
         assert!(allows(Some(&tenant), clear("a/1")));
         assert!(allows(Some(&tenant), lease.clone()));
 
         let target =
             Target { prefix: "a/".into(), into: "b/".into(), overwrite: true, range: None };
-        let restore = Restore { id: "1".to_owned(), target: Some(target), ..import };
+        let restore = Fence::Restore(Restore {
+            id: "1".to_owned(),
+            location: Location::default(),
+            timeline: String::new(),
+            snapshot: 0,
+            last_segment: 0,
+            point: Point::default(),
+            config_object: String::new(),
+            version_floor: Version::ZERO,
+            target: Some(target),
+        });
         assert!(!allows(Some(&restore), clear("b/1")));
         assert!(!allows(Some(&restore), Mutation::ClearRange(KeyRange::user_keys())));
         assert!(allows(Some(&restore), clear("a/1")));

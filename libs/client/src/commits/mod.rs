@@ -135,7 +135,7 @@ impl Commits {
             // That this attempt is refused says nothing of an earlier one.
             let refused = |error| unknown.clone().map_or(error, ClientError::CommitUnknownResult);
             if obeys_fences {
-                fence::check(topology.backups(), &request.mutations).map_err(refused)?;
+                fence::check(topology.fence(), &request.mutations).map_err(refused)?;
             }
             // While an attempt's fate is open the version stays: at a later one, what it may have
             // written would not count as a conflict.

@@ -61,7 +61,7 @@ impl RangeReader {
         self.check_committed(version, deadline).await?;
 
         // A standby's rows are restored, which leaves no history. Only its window has earlier states.
-        let is_past = self.env.followed.look(|it| it.backups().standby().is_none()) != Some(false);
+        let is_past = self.env.followed.look(|topology| topology.is_standby()) != Some(true);
         Ok(RangeView { is_past, ..self.at(version, deadline) })
     }
 

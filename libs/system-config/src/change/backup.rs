@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::backup_error::BackupError;
 use super::standby::{self, PrimarySettings, StandbyChange};
-use crate::model::backup::{Backups, Continuous, IMPORT_PREFIX, Location, Origin, Restore};
+use crate::model::backup::{Backups, Continuous, Origin};
+use crate::model::fence::{Fence, Import};
+use crate::model::restore::{Location, Restore};
 use crate::model::standby::Tenure;
 use crate::{Authentication, ClientTrust, Issuer, Recorded, Role, SystemConfig, User};
 
@@ -94,7 +96,7 @@ pub enum BackupChange {
     /// Stops the continuous backup.
     Stop,
     /// Begins the restore of a prefix, or an import.
-    BeginRestore(Box<Restore>),
+    BeginRestore(Box<Fence>),
     /// Ends a restore, and makes its keys available.
     EndRestore {
         /// The restore's name.
@@ -145,7 +147,7 @@ pub enum BackupChange {
     ResumeRole {
         /// The standby's restore.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        restore: Option<Box<Restore>>,
+        restore: Option<Box<Fence>>,
         /// The primary's last promotion, which names its tenure.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         origin: Option<Box<Origin>>,
@@ -166,11 +168,13 @@ impl BackupChange {
         match self {
             BackupChange::Start { location, .. } => format!("backup to {} starts", location.url),
             BackupChange::Stop => "backup stops".to_owned(),
-            BackupChange::BeginRestore(it) if it.is_import() => "import begins".to_owned(),
-            BackupChange::EndRestore { id, .. } if id.starts_with(IMPORT_PREFIX) => {
-                "import ends".to_owned()
-            }
-            BackupChange::BeginRestore(it) => format!("restore from {} begins", it.location.url),
+            BackupChange::BeginRestore(fence) => match &**fence {
+                Fence::Import(_) => "import begins".to_owned(),
+                Fence::Restore(restore) | Fence::Standby { restore, .. } => {
+                    format!("restore from {} begins", restore.location.url)
+                }
+            },
+            BackupChange::EndRestore { id, .. } if Import::is_name(id) => "import ends".to_owned(),
             BackupChange::EndRestore { id, .. } => format!("restore {id} ends"),
             BackupChange::NoteStandby { has_standby: true, .. } => {
                 "a standby follows the backup".to_owned()
@@ -215,8 +219,8 @@ pub fn check_interval(interval_ms: Option<u64>) -> Result<(), BackupError> {
 
 /// Imported keys have no history, so reads and watches must not begin earlier. An existing origin keeps its timeline, which
 /// tells where the cluster's users came from.
-fn mark_import(backups: &mut Backups, import: &Restore, completed: Version) {
-    if import.imported_prefix().is_some() {
+fn mark_import(backups: &mut Backups, import: &Import, completed: Version) {
+    if import.prefix.is_some() {
         backups.note_imported(import.range(), completed);
         return;
     }
@@ -226,23 +230,51 @@ fn mark_import(backups: &mut Backups, import: &Restore, completed: Version) {
     backups.origin.get_or_insert(origin).completed = completed;
 }
 
-/// Checks that a restore may begin, if it is that of an import.
-fn check_import(config: &SystemConfig<ServiceRef>, restore: &Restore) -> Result<(), BackupError> {
-    let is_whole_import = restore.is_import() && restore.imported_prefix().is_none();
-    if is_whole_import && config.backups.continuous.is_some() {
-        let why = "the continuous backup must be off during an import".to_owned();
-        return Err(BackupError::Invalid(why));
+impl Fence {
+    /// Returns the refusal of a change that conflicts with this fence.
+    fn refusal(&self) -> BackupError {
+        match self {
+            Fence::Restore(restore) => BackupError::Restoring(restore.location.url.clone()),
+            Fence::Import(_) => BackupError::Importing,
+            Fence::Standby { .. } => BackupError::Standby,
+        }
     }
-    Ok(())
 }
 
-/// Returns the refusal of a change that conflicts with this restore.
-fn restoring(restore: &Restore) -> Result<(), BackupError> {
-    match restore.is_import() {
-        true => Err(BackupError::Importing),
-        false if restore.standby.is_some() => Err(BackupError::Standby),
-        false => Err(BackupError::Restoring(restore.location.url.clone())),
+impl Backups {
+    /// Checks that the cluster's keys and leases are its own, so that it can back them up.
+    ///
+    /// # Errors
+    /// The cluster is a standby, or is being restored or imported as a whole.
+    pub fn check_no_whole_fence(&self) -> Result<(), BackupError> {
+        match &self.fence {
+            Some(fence) if fence.is_whole() => Err(fence.refusal()),
+            _ => Ok(()),
+        }
     }
+}
+
+/// Raises the fence of an import, or of the restore of a prefix.
+fn raise(backups: &mut Backups, fence: Fence) -> Result<(), BackupError> {
+    let invalid = |why: &str| Err(BackupError::Invalid(why.to_owned()));
+    match &fence {
+        Fence::Restore(restore) if restore.target.is_some() => restore.location.check()?,
+        Fence::Restore(_) | Fence::Standby { .. } => {
+            return invalid("only a new cluster can be restored as a whole");
+        }
+        Fence::Import(import) if import.prefix.is_none() && backups.continuous.is_some() => {
+            return invalid("the continuous backup must be off during an import");
+        }
+        Fence::Import(_) => {}
+    }
+
+    if let Some(other) = &backups.fence
+        && other.id() != fence.id()
+    {
+        return Err(other.refusal());
+    }
+    backups.fence = Some(fence);
+    Ok(())
 }
 
 /// Starts the continuous backup, or changes its settings.
@@ -259,8 +291,7 @@ fn start(
         return Err(BackupError::Invalid(why));
     }
 
-    let backups = &config.backups;
-    backups.whole_restore().or(backups.import()).map_or(Ok(()), restoring)?;
+    config.backups.check_no_whole_fence()?;
 
     let is_same = |old: &Continuous| {
         (&old.location.url, &old.location.key_file) == (&location.url, &location.key_file)
@@ -305,17 +336,7 @@ impl Recorded {
                 return Err(BackupError::Standby);
             }
             BackupChange::Stop => stop(config),
-            BackupChange::BeginRestore(restore) => {
-                restore.location.check()?;
-                if restore.target.is_none() {
-                    let why = "only a new cluster can be restored as a whole".to_owned();
-                    return Err(BackupError::Invalid(why));
-                }
-                check_import(config, &restore)?;
-                let other = config.backups.restore.as_ref().filter(|it| it.id != restore.id);
-                other.map_or(Ok(()), restoring)?;
-                config.backups.restore = Some(*restore);
-            }
+            BackupChange::BeginRestore(fence) => raise(&mut config.backups, *fence)?,
             BackupChange::EndRestore {
                 id,
                 completed,
@@ -361,7 +382,7 @@ impl Recorded {
         Ok(Some(next))
     }
 
-    /// Removes the restore with the name `id` from `next`. A restored cluster gets the original's users.
+    /// Lifts the fence with the name `id` from `next`. A restored cluster gets the original's users.
     fn end_restore(
         &self,
         next: &mut SystemConfig<ServiceRef>,
@@ -369,13 +390,14 @@ impl Recorded {
         completed: Version,
         original: PrimarySettings,
     ) {
-        let ended = next.backups.restore.take_if(|it| it.id == id && it.standby.is_none());
-        if let Some(import) = ended.as_ref().filter(|it| it.is_import())
+        let ended = next.backups.fence.take_if(|it| it.id() == id && it.standby().is_none());
+        if let Some(Fence::Import(import)) = &ended
             && completed > Version::ZERO
         {
             mark_import(&mut next.backups, import, completed);
         }
-        let Some(Restore { location, timeline, point, target: None, .. }) = ended else {
+        let Some(Fence::Restore(Restore { location, timeline, point, target: None, .. })) = ended
+        else {
             return;
         };
         let url = location.url;

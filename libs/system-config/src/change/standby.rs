@@ -6,7 +6,9 @@ use plinth_types::{ServiceRef, UserName, Version};
 use serde::{Deserialize, Serialize};
 
 use super::backup_error::BackupError;
-use crate::model::backup::{Continuous, Origin, Point, Restore, Unfenced};
+use crate::model::backup::{Continuous, Origin, Unfenced};
+use crate::model::fence::Fence;
+use crate::model::restore::{Point, Restore};
 use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
 use crate::{Authentication, ClientTrust, Issuer, Role, SystemConfig, User};
 
@@ -140,8 +142,7 @@ pub(super) fn demote(
         promotion: None,
     };
 
-    // This replaces any restore of a prefix. The next primary undoes what that has written.
-    config.backups.restore = Some(Restore {
+    let restore = Restore {
         id,
         location,
         timeline: String::new(),
@@ -151,8 +152,10 @@ pub(super) fn demote(
         config_object: String::new(),
         version_floor: Version::ZERO,
         target: None,
-        standby: Some(Box::new(standby)),
-    });
+    };
+
+    // This replaces any restore of a prefix. The next primary undoes what that has written.
+    config.backups.fence = Some(Fence::Standby { restore, standby: Box::new(standby) });
     config.backups.has_standby = false;
     config.backups.followed = None;
     config.backups.continuous.take_if(|_| !keeps_backup);
@@ -160,22 +163,18 @@ pub(super) fn demote(
 }
 
 /// Gives a rebuilt configuration its role back. A late order does nothing.
-pub(super) fn resume(
-    config: &mut Config,
-    restore: Option<Box<Restore>>,
-    origin: Option<Box<Origin>>,
-) {
+pub(super) fn resume(config: &mut Config, fence: Option<Box<Fence>>, origin: Option<Box<Origin>>) {
     if !std::mem::take(&mut config.backups.is_role_unknown) {
         return;
     }
 
     config.backups.origin = origin.map(|origin| *origin);
-    if let Some(mut restore) = restore
-        && let Some(standby) = &mut restore.standby
+    if let Some(mut fence) = fence
+        && let Fence::Standby { standby, .. } = &mut *fence
     {
         // The users were lost too.
         standby.users_at = None;
-        config.backups.restore = Some(*restore);
+        config.backups.fence = Some(*fence);
     }
 }
 
@@ -190,9 +189,8 @@ pub(super) fn apply(
     if is_repeated {
         return Ok(());
     }
-    let mut restore = config.backups.restore.take_if(|it| it.id == id);
-    let standby = restore.as_mut().and_then(|it| it.standby.take());
-    let (Some(mut restore), Some(mut standby)) = (restore, standby) else {
+    let fence = config.backups.fence.take_if(|fence| fence.id() == id);
+    let Some(Fence::Standby { mut restore, mut standby }) = fence else {
         return Err(BackupError::NoStandby);
     };
 
@@ -231,7 +229,7 @@ pub(super) fn apply(
             return Ok(());
         }
     }
-    config.backups.restore = Some(Restore { standby: Some(standby), ..restore });
+    config.backups.fence = Some(Fence::Standby { restore, standby });
     Ok(())
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod codec;
 pub(crate) mod delta;
 pub(crate) mod envelope;
 pub(crate) mod features;
+mod fence;
 pub mod keys;
 pub(crate) mod last_recovery;
 pub(crate) mod migration;

@@ -12,6 +12,7 @@ use plinth_types::{
 use serde::{Deserialize, Serialize};
 
 use super::backup::Backups;
+use super::standby::Tenure;
 use crate::{
     Authentication, ClientTrust, Issuer, NodeState, Role, Sharding, Tenancy, User, VersionMarks,
 };
@@ -402,4 +403,14 @@ pub struct Recorded {
     pub config: SystemConfig<ServiceRef>,
     /// The map from keys to tags.
     pub shards: ShardMap,
+}
+
+impl<S> SystemConfig<S> {
+    /// Returns the cluster's current or last tenure as the primary.
+    #[must_use]
+    pub fn tenure(&self) -> Tenure {
+        let first = || format!("{:032x}", self.cluster_id.0);
+        let name = self.backups.promoted().map_or_else(first, |it| it.name.clone());
+        Tenure { cluster: self.cluster_id, name }
+    }
 }

@@ -3,8 +3,6 @@
 use plinth_types::{ClusterId, ConfigVersion, Epoch, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::SystemConfig;
-
 /// One period in which a cluster is the primary. Each promotion begins one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Tenure {
@@ -62,14 +60,4 @@ pub struct Promoted {
     pub replaced: Tenure,
     /// No lease expires until the lease clock has this reading, in milliseconds.
     pub leases_held_until_ms: u64,
-}
-
-impl<S> SystemConfig<S> {
-    /// Returns the cluster's current or last tenure as the primary.
-    #[must_use]
-    pub fn tenure(&self) -> Tenure {
-        let first = || format!("{:032x}", self.cluster_id.0);
-        let name = self.backups.promoted().map_or_else(first, |it| it.name.clone());
-        Tenure { cluster: self.cluster_id, name }
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use plinth_system_config::backup::{BackupChange, Restore};
+use plinth_system_config::backup::BackupChange;
 use plinth_system_config::{
     Account, AccountChange, Authentication, PasswordHash, RangeAccess, RangeGrant, Recorded, Role,
     TokenHash, User, UserChange, UserError,
@@ -208,8 +208,7 @@ fn the_size_is_limited() {
 #[test]
 fn a_restore_brings_roles_and_can_close_a_cluster_but_never_opens_one() {
     let restore = |mut new: Recorded, original: &Recorded| {
-        let whole = Restore { target: None, ..crate::backup::sample().restore.unwrap() };
-        new.config.backups.restore = Some(whole);
+        new.config.backups.fence = Some(crate::backup::whole_restore());
         new.with_backup(&BackupChange::EndRestore {
             id: "a".to_owned(),
             completed: Version(10),

@@ -1,7 +1,7 @@
 //! Changes to the configuration of backups.
 
 use plinth_system_config::backup::{
-    BackupChange, BackupError, Backups, Continuous, Location, Origin, Point, Restore, Target,
+    BackupChange, BackupError, Backups, Continuous, Fence, Location, Origin, Point, Restore, Target,
 };
 use plinth_system_config::{Recorded, TokenHash, User};
 use plinth_types::{ConfigVersion, Version};
@@ -34,7 +34,6 @@ pub(crate) fn sample() -> Backups {
             overwrite: true,
             range: None,
         }),
-        standby: None,
     };
     Backups {
         continuous: Some(Continuous {
@@ -43,7 +42,7 @@ pub(crate) fn sample() -> Backups {
             retention_ms: 1_000,
             interval_ms: None,
         }),
-        restore: Some(restore),
+        fence: Some(Fence::Restore(restore)),
         origin: Some(Origin {
             url: "file:///b".to_owned(),
             timeline: "u".to_owned(),
@@ -57,6 +56,11 @@ pub(crate) fn sample() -> Backups {
         unfenced: None,
         is_role_unknown: false,
     }
+}
+
+/// Returns the fence of a new cluster that restores the sample's backup.
+pub(crate) fn whole_restore() -> Fence {
+    Fence::Restore(Restore { target: None, ..sample().restore().unwrap().clone() })
 }
 
 fn start(
@@ -120,7 +124,7 @@ fn secrets_and_relative_paths_are_refused() {
 #[test]
 fn a_restored_cluster_gets_its_users_as_it_opens_and_only_once() {
     let mut recorded = samples::recorded(2, 5);
-    recorded.config.backups.restore = Some(Restore { target: None, ..sample().restore.unwrap() });
+    recorded.config.backups.fence = Some(whole_restore());
     assert!(matches!(start(&recorded, "s3://a", 5_000), Err(BackupError::Restoring(_))));
     let users = [("ada".parse().unwrap(), User::default())].into();
     let end = BackupChange::EndRestore {
@@ -135,7 +139,7 @@ fn a_restored_cluster_gets_its_users_as_it_opens_and_only_once() {
     };
     let mut open = recorded.with_backup(&end).unwrap().unwrap();
     assert_eq!(open.config.client_trust, Some(crate::golden::client_trust()));
-    assert_eq!((open.config.users.len(), &open.config.backups.restore), (1, &None));
+    assert_eq!((open.config.users.len(), &open.config.backups.fence), (1, &None));
     open.config.users.clear();
     assert_eq!(open.with_backup(&end), Ok(None), "a late order must not bring a removed user back");
 }
@@ -148,7 +152,7 @@ fn a_founding_user_without_a_token_keeps_its_restored_ones() {
     };
 
     let mut recorded = samples::recorded(2, 5);
-    recorded.config.backups.restore = Some(Restore { target: None, ..sample().restore.unwrap() });
+    recorded.config.backups.fence = Some(whole_restore());
     recorded.config.users = named([User::default(), with_token(3)]);
     let end = BackupChange::EndRestore {
         id: "a".to_owned(),

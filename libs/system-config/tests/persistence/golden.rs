@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use plinth_system_config::backup::{Backups, Promoted, Promotion, Standby, Tenure, Unfenced};
+use plinth_system_config::backup::{
+    Backups, Fence, Promoted, Promotion, Standby, Tenure, Unfenced,
+};
 use plinth_system_config::{
     Authentication, ClientTrust, DecodeError, EnvelopeError, EpochStart, FORMAT_LEVEL, Grant,
     Issuer, JoiningMember, JwksSource, LimitKind, NodeState, Permission, RangeAccess, RangeGrant,
@@ -149,7 +151,7 @@ fn add_standby(backups: &mut Backups) {
         min_version: Version(11),
     };
 
-    backups.restore.as_mut().unwrap().standby = Some(Box::new(Standby {
+    let standby = Box::new(Standby {
         since: ConfigVersion(40),
         primary: tenure(samples::CLUSTER, "second"),
         demoted_in: Some(Epoch(6)),
@@ -158,7 +160,8 @@ fn add_standby(backups: &mut Backups) {
         retention_ms: 1_000,
         interval_ms: Some(5_000),
         promotion: Some(promotion),
-    }));
+    });
+    backups.fence = Some(Fence::Standby { restore: backups.restore().unwrap().clone(), standby });
     backups.origin.as_mut().unwrap().promoted = Some(Promoted {
         name: "second".to_owned(),
         replaced: tenure(ClusterId(0xc2), "first"),

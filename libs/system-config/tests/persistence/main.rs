@@ -15,6 +15,7 @@ mod change;
 mod client_trust;
 mod codec;
 mod delta;
+mod fence;
 mod golden;
 mod level_change;
 mod members;

@@ -1,8 +1,8 @@
 //! The rules for demoting a primary, following one, and promoting a standby.
 
 use plinth_system_config::backup::{
-    BackupChange, BackupError, Location, Point, PrimarySettings, Promoted, Promotion, Standby,
-    StandbyChange, Tenure,
+    BackupChange, BackupError, Fence, Location, Point, PrimarySettings, Promoted, Promotion,
+    Restore, Standby, StandbyChange, Tenure,
 };
 use plinth_system_config::{Recorded, User};
 use plinth_types::{Epoch, Version};
@@ -45,6 +45,10 @@ fn demoted() -> Recorded {
 
 fn standby(recorded: &Recorded) -> &Standby {
     recorded.config.backups.standby().unwrap()
+}
+
+fn plan(standby: &Recorded) -> &Restore {
+    standby.config.backups.fence.as_ref().unwrap().whole_restore().unwrap()
 }
 
 fn of_standby(change: StandbyChange) -> BackupChange {
@@ -133,7 +137,7 @@ fn a_promotion_gets_a_new_name_and_cannot_be_withdrawn_once_it_is_forced() {
 fn the_version_floor_only_rises() {
     let raise = |floor| of_standby(StandbyChange::RaiseVersion(Version(floor)));
     let raised = changed(&demoted(), &raise(100));
-    assert_eq!(raised.config.backups.restore.as_ref().unwrap().version_floor, Version(100));
+    assert_eq!(plan(&raised).version_floor, Version(100));
     assert_eq!(raised.with_backup(&raise(99)), Ok(None));
 }
 
@@ -141,7 +145,7 @@ fn the_version_floor_only_rises() {
 fn a_promoted_standby_continues_the_backup_and_refuses_late_changes() {
     let promoted = changed(&demoted(), &promote("second"));
     let backups = &promoted.config.backups;
-    assert_eq!(backups.restore, None);
+    assert_eq!(backups.fence, None);
     assert_eq!(backups.origin.as_ref().unwrap().completed, Version(7));
     assert_eq!(promoted.config.tenure().name, "second");
 
@@ -176,9 +180,9 @@ fn a_standby_is_not_ended_like_a_restore_and_starts_no_backup_or_restore() {
     };
     assert_eq!(demoted().with_backup(&end), Ok(None));
 
-    let mut restore = crate::backup::sample().restore.unwrap();
+    let mut restore = crate::backup::sample().restore().unwrap().clone();
     restore.id = "b".to_owned();
-    for change in [start("s3://a"), BackupChange::BeginRestore(Box::new(restore))] {
+    for change in [start("s3://a"), BackupChange::BeginRestore(Box::new(Fence::Restore(restore)))] {
         assert_eq!(demoted().with_backup(&change), Err(BackupError::Standby), "{change:?}");
     }
 }
@@ -244,8 +248,7 @@ fn a_primary_remembers_the_backup_that_its_standby_follows() {
             keeps_backup: false,
             backup: backup.clone().map(Box::new),
         };
-        let restore = changed(&left, &demotion).config.backups.restore.unwrap();
-        assert_eq!(restore.location.url, "s3://a");
+        assert_eq!(plan(&changed(&left, &demotion)).location.url, "s3://a");
     }
 }
 
@@ -275,7 +278,7 @@ fn an_unfenced_primary_is_remembered_through_a_move_and_a_planned_switch() {
 fn only_a_rebuilt_configuration_becomes_a_standby_again() {
     let mut rebuilt = demoted();
     let resume = BackupChange::ResumeRole {
-        restore: rebuilt.config.backups.restore.take().map(Box::new),
+        restore: rebuilt.config.backups.fence.take().map(Box::new),
         origin: None,
     };
     rebuilt.config.backups.is_role_unknown = true;

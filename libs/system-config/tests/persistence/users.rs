@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plinth_system_config::backup::{BackupChange, Restore};
+use plinth_system_config::backup::BackupChange;
 use plinth_system_config::{Amendment, Recorded, TokenHash, User, UserChange};
 use plinth_types::{ClusterId, UserName, Version};
 
@@ -57,8 +57,7 @@ fn restored_leases_belong_to_the_users_of_the_backup_only() {
         salts.iter().map(entry).collect()
     };
     let mut recorded = samples::recorded(2, 5);
-    let restore = crate::backup::sample().restore.unwrap();
-    recorded.config.backups.restore = Some(Restore { target: None, ..restore });
+    recorded.config.backups.fence = Some(crate::backup::whole_restore());
     recorded.config.users = users(&[("founding", None), ("added", Some(1)), ("new", None)]);
     let end = BackupChange::EndRestore {
         id: "a".to_owned(),

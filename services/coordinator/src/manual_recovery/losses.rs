@@ -65,7 +65,7 @@ pub(super) fn consequences(recorded: Option<&Recorded>, resumption: Resumption) 
     if backups.continuous.is_some() {
         risks.push("the continuous backup will begin a new timeline".to_owned());
     }
-    if backups.restore.is_some() {
+    if backups.fence.is_some() {
         risks.push(
             "the restore in progress may lose keys that it has written; repeat it afterwards"
                 .to_owned(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use plinth_system_config::backup::Restore;
+use plinth_system_config::backup::Fence;
 use plinth_system_config::{Authentication, Parameters, ShardMap, User};
 use plinth_types::UserName;
 
@@ -16,7 +16,7 @@ pub(crate) struct InitialSettings {
     pub(crate) shards: ShardMap,
     pub(crate) max_storages: usize,
     pub(crate) format_level: u32,
-    pub(crate) restore: Option<Restore>,
+    pub(crate) restore: Option<Fence>,
     pub(crate) users: Arc<BTreeMap<UserName, User>>,
     pub(crate) authentication: Authentication,
 }

@@ -8,7 +8,7 @@ use plinth_api::commit_proxy::{LogPeer, Peer, ResolverPeer};
 use plinth_api::log::{CatchUpSource, Generation, TagMembers};
 use plinth_api::storage::{CopySource, Joining, TagAssignment};
 use plinth_api::{commit_proxy, log, resolver, sequencer, storage};
-use plinth_system_config::backup::{Backups, Restore};
+use plinth_system_config::backup::{Backups, Fence};
 use plinth_system_config::{
     Authentication, ConfigDelta, Coordinator, Layout, LogEntry, NodeEntry, Parameters, Policies,
     Recorded, ResolverEntry, SERVED_LEVEL, ShardMap, Sharding, StorageMember, StorageTeam,
@@ -54,7 +54,7 @@ pub(crate) struct Frame {
     /// The shards that a new cluster begins with.
     pub(crate) first_shards: ShardMap,
     pub(crate) first_level: u32,
-    pub(crate) first_restore: Option<Restore>,
+    pub(crate) first_restore: Option<Fence>,
     pub(crate) first_users: Arc<BTreeMap<UserName, User>>,
     pub(crate) first_authentication: Authentication,
     pub(crate) marks: VersionMarks,
@@ -66,7 +66,7 @@ pub(crate) struct Frame {
 
 impl Frame {
     fn first_backups(&self) -> Backups {
-        Backups { restore: self.first_restore.clone(), ..Backups::default() }
+        Backups { fence: self.first_restore.clone(), ..Backups::default() }
     }
 }
 

@@ -137,13 +137,11 @@ fn version_floor(
 
     // A cluster from a backup must not reuse a version of the original, which its keys still carry. A standby raises that
     // floor when it is promoted.
-    if let Some(recorded) = &locked.recorded
-        && let Some(restore) = recorded.config.backups.whole_restore()
-    {
-        floor = floor.max(restore.version_floor);
-    }
-    if let Some(restore) = &ctx.initial.restore {
-        floor = floor.max(restore.version_floor);
+    let recorded = locked.recorded.as_ref().and_then(|it| it.config.backups.fence.as_ref());
+    for fence in recorded.into_iter().chain(&ctx.initial.restore) {
+        if let Some(restore) = fence.whole_restore() {
+            floor = floor.max(restore.version_floor);
+        }
     }
     floor
 }

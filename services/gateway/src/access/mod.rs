@@ -28,7 +28,7 @@ use plinth_api::ErrorCode;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
 use plinth_service::{Caller, Context, Failure, KnownUser, Proof, Secrets};
-use plinth_system_config::{ANONYMOUS, user_of_etcd_name};
+use plinth_system_config::{ANONYMOUS, backup, user_of_etcd_name};
 use plinth_types::{ConfigVersion, UserName};
 use tokio::time::timeout;
 
@@ -514,31 +514,26 @@ fn warn_while_open(context: &Context, database: &Database) {
 
 /// A cluster that is being restored has no users yet, but is not open.
 fn is_open(topology: &Topology) -> bool {
-    topology.live.recorded.config.is_open() && has_users(topology)
+    topology.live.recorded.config.is_open()
+        && !topology.fence().is_some_and(backup::Fence::lacks_users)
 }
 
-/// Returns false until a restored cluster or a standby has the original's users.
-fn has_users(topology: &Topology) -> bool {
-    let backups = topology.backups();
-    backups.whole_restore().is_none() || backups.standby().is_some_and(|it| it.users_at.is_some())
-}
-
-/// Returns the keys that a restore makes unavailable, and fails while the whole cluster is being restored.
+/// Returns the keys that the cluster's fence makes unavailable, and fails while its users are unknown.
 fn fence(topology: &Topology) -> Result<Fence, Failure> {
-    if !has_users(topology) {
-        let detail = "the cluster is being restored from a backup; see `plinth backup status`";
-        return Err(match topology.backups().standby() {
-            Some(_) => plinth_api::standby::unloaded().into(),
-            None => Failure::new(ErrorCode::NotReady, detail),
-        });
+    let Some(fence) = topology.fence() else { return Ok(Fence::None) };
+    match fence {
+        backup::Fence::Standby { .. } if fence.lacks_users() => {
+            Err(plinth_api::standby::unloaded().into())
+        }
+        // The database of a standby refuses everything but stale reads.
+        backup::Fence::Standby { .. } => Ok(Fence::None),
+        backup::Fence::Restore(_) if fence.lacks_users() => {
+            let detail = "the cluster is being restored from a backup; see `plinth backup status`";
+            Err(Failure::new(ErrorCode::NotReady, detail))
+        }
+        backup::Fence::Import(_) if fence.is_whole() => Ok(Fence::Importing),
+        backup::Fence::Restore(_) | backup::Fence::Import(_) => {
+            Ok(Fence::Restoring(Box::new(fence.keys())))
+        }
     }
-    // The database of a standby refuses everything but stale reads.
-    if topology.backups().standby().is_some() {
-        return Ok(Fence::None);
-    }
-    if topology.backups().import().is_some() {
-        return Ok(Fence::Importing);
-    }
-    let restore = topology.backups().restore.as_ref();
-    Ok(restore.map_or(Fence::None, |it| Fence::Restoring(Box::new(it.range()))))
 }

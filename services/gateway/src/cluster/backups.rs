@@ -113,11 +113,11 @@ pub(super) fn hold_finding(FullHold { storage, usage, is_for_backup }: FullHold)
 
 /// Returns a finding while an import is running or interrupted. Only the user can tell which.
 pub(super) fn import_finding(topology: &Topology) -> Option<Finding> {
-    let import = topology.backups().restore.as_ref().filter(|restore| restore.is_import())?;
+    let import = topology.backups().unfinished_import()?;
     let began = format_time(import.point.unix_ms);
 
     // Tenants may read the status, so no finding names a prefix.
-    if import.imported_prefix().is_some() {
+    if import.prefix.is_some() {
         let cause = format!("the import of a prefix has not finished (since {began})");
         let effect = "requests for its keys are refused, as are restores and other imports";
         return Some(

@@ -1,4 +1,4 @@
-//! Raises, lifts and checks the fence of an import, which is a restore of its keys in the configuration.
+//! Raises, lifts and checks the fence of an import.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use plinth_api::backup::{CHANGE_BACKUP, ChangeBackup};
 use plinth_api::coordinator::COORDINATED_STATE;
 use plinth_service::{Context, Failure};
 use plinth_system_config::Stamp;
-use plinth_system_config::backup::{BackupChange, Point, Restore};
+use plinth_system_config::backup::{BackupChange, Fence, Import, Point};
 use plinth_types::{Key, Version};
 use tokio::time::sleep;
 
@@ -26,14 +26,14 @@ pub(crate) struct ImportFence<'a> {
 
 impl ImportFence<'_> {
     /// Returns the fence that is up. The coordinators are asked, because this gateway's layout may be stale.
-    pub(crate) async fn current(&self) -> Result<Option<Restore>, Failure> {
+    pub(crate) async fn current(&self) -> Result<Option<Import>, Failure> {
         let recorded = self.coordinators.ask(&COORDINATED_STATE).await?.body.recorded;
-        Ok(recorded.and_then(|it| it.config.backups.restore).filter(Restore::is_import))
+        Ok(recorded.and_then(|it| it.config.backups.unfinished_import().cloned()))
     }
 
     /// Returns an unfinished import that is known to have no fence, so that its partial keys are served.
     pub(super) async fn lost(&self) -> Option<ImportRow> {
-        if self.readiness.topology()?.backups().restore.as_ref().is_some_and(Restore::is_import) {
+        if self.readiness.topology()?.backups().unfinished_import().is_some() {
             return None;
         }
         let row = self.unfinished().await?;
@@ -61,11 +61,12 @@ impl ImportFence<'_> {
     ) -> Result<String, Failure> {
         let runtime = self.context.runtime();
         let point = Point { version: revision, unix_ms: runtime.unix_ms() };
-        let restore = Restore::of_import(runtime.random_u64(), point)
-            .limited_to(prefix.cloned().unwrap_or_default());
+        let import = Import::new(runtime.random_u64(), point, prefix.cloned());
 
-        let name = restore.id.clone();
-        self.change(BackupChange::BeginRestore(Box::new(restore))).await.map(|()| name)
+        let name = import.id().to_owned();
+        self.change(BackupChange::BeginRestore(Box::new(Fence::Import(import))))
+            .await
+            .map(|()| name)
     }
 
     /// Waits until the other gateways know of a new fence.

@@ -185,10 +185,9 @@ impl Observer {
             is_leaderless: false,
             issuers: (self.issuers)(),
             backups,
-            is_restoring: self
-                .readiness
-                .topology()
-                .is_some_and(|it| it.backups().whole_restore().is_some() && standby.is_none()),
+            is_restoring: self.readiness.topology().is_some_and(|it| {
+                it.backups().restore().is_some_and(|restore| restore.target.is_none())
+            }),
             slow_requests: None,
             full_users: self.quotas.count_full(),
             space: ClusterSpace::default(),

@@ -126,7 +126,7 @@ impl Readiness {
     /// As [`Readiness::serves`], but fails on a standby.
     pub(crate) async fn serves_as_primary(&self) -> Result<(), String> {
         self.serves().await?;
-        let refusal = self.topology().and_then(|it| plinth_api::standby::refusal(it.backups()));
+        let refusal = self.topology().and_then(|it| plinth_api::standby::refusal(it.fence()?));
         refusal.map_or(Ok(()), |it| Err(it.detail))
     }
 

@@ -27,7 +27,6 @@ use super::server::{Server, member_id};
 use crate::cluster::{Alarm, EtcdSurvey};
 use crate::core::revisions::estimated_revision;
 use crate::errors::{failed, unfinished_import};
-use crate::import::has_unfinished_import;
 
 /// The time limit for reading the revision, if that needs a storage. Status must respond while none does.
 const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -62,7 +61,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
         .read_version(server.gateway.config().deadline)
         .await
         .map_err(failed)?;
-    if has_unfinished_import(&admission, version).await {
+    if server.gateway.imports().is_whole_unfinished(&admission, version).await {
         status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
 

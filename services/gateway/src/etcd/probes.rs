@@ -182,7 +182,8 @@ impl Check {
 /// Fails if this port refuses requests for keys, although the gateway could read them.
 fn check_keys_are_served(server: &Server) -> Result<(), String> {
     // The native port stays ready during an import, or a load balancer would cut off the import itself.
-    if server.gateway.readiness().topology().is_some_and(|it| it.backups().import().is_some()) {
+    if server.gateway.readiness().topology().is_some_and(|it| it.backups().whole_import().is_some())
+    {
         return Err(unfinished_import().0.detail);
     }
     Ok(())

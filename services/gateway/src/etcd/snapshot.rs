@@ -41,7 +41,6 @@ use crate::core::reader::{At, PAGE_ROWS, Reader};
 use crate::errors::IMPORT_REMEDY;
 use crate::gateway::Gateway;
 use crate::import::row::{ImportRow, imported_keys};
-use crate::import::unfinished_import;
 
 /// The memory for sorting. Each API of a gateway makes one snapshot at a time, so no budget counts it.
 const SORT_BYTES: usize = 16 << 20;
@@ -184,15 +183,16 @@ async fn choose_version(job: &Job) -> Result<Version, Error> {
 
     // Such a file would look valid, but lack keys and leases.
     let keys = KeyRange::of_prefix(&job.prefix);
-    if let Some(ImportRow { id, prefix, .. }) = unfinished_import(&scoped, version).await?
+    if let Some(ImportRow { id, prefix, .. }) =
+        job.gateway.imports().unfinished(&scoped, version).await?
         && imported_keys(prefix.as_ref()).intersection(&keys).is_some()
     {
         return Err(refusal(&format!("the import {id:?} has not finished; {IMPORT_REMEDY}")));
     }
 
     // A restore may have begun while an export waited for its turn.
-    if let Some(restore) = &scoped.topology().await?.backups().restore
-        && restore.range().intersection(&keys).is_some()
+    if let Some(fence) = scoped.topology().await?.fence()
+        && fence.keys().intersection(&keys).is_some()
     {
         return Err(refusal("some of the keys are being restored; see `plinth status`"));
     }

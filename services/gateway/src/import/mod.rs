@@ -30,6 +30,7 @@
 //! - Only an import of the same prefix takes it over.
 
 pub(crate) mod accounts;
+mod refusals;
 pub(crate) mod row;
 mod tenant;
 
@@ -37,24 +38,22 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use plinth_api::ErrorCode;
-use plinth_api::import::{
-    BATCH_LIMIT, BeginImport, ImportedKey, ImportedLease, REVISION_LIMIT, check_tenant_key,
-};
-use plinth_client::{Lease, LeaseId, RawCommit, check_imported_key};
+use plinth_api::import::{BATCH_LIMIT, BeginImport, ImportedKey, ImportedLease, check_tenant_key};
+use plinth_client::{Database, Lease, LeaseId, RawCommit, check_imported_key};
 use plinth_service::Failure;
-use plinth_system_config::backup::Restore;
-use plinth_types::{COMPACTED_KEY, KEY_LIMIT, Key, KeyRange, Mutation, Row, Value, Version};
+use plinth_system_config::backup::Import;
+use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Row, Value, Version};
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::refusals::{check_prefix, version_floor};
+use self::refusals::{fence_lost, refused};
+use self::row::{ImportRow, delete_command, imported_keys};
+use self::tenant::{CONCURRENT_REVOCATIONS, Marks};
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::stored_lease_id;
 use crate::errors::{failed, invalid};
-use crate::import::row::{ImportRow, delete_command, imported_keys};
 
 const ID_LIMIT: usize = 64;
-/// The revisions that etcd may still reach after the import without meeting the cluster's.
-const REVISION_MARGIN: u64 = 10_000_000;
-const CONCURRENT_REVOCATIONS: usize = 100;
 const VERSION_POLL: Duration = Duration::from_millis(50);
 /// How long a status call waits for the state, whose shard may be unavailable.
 const STATE_PATIENCE: Duration = Duration::from_secs(1);
@@ -117,88 +116,83 @@ impl Position {
     }
 }
 
-/// Returns the version that the cluster must exceed to continue an etcd at `revision`.
-pub(crate) fn version_floor(revision: Version) -> Result<Version, Failure> {
-    let limit = REVISION_LIMIT.minus(REVISION_MARGIN);
-    if revision > limit {
-        return Err(invalid("revision", format!("must be at most {limit}, but is {revision}")));
+/// A gateway's access to imports. They write rows that no grant or quota covers, and that a fence
+/// refuses to all others, so they do not go through the core.
+pub(crate) struct Imports {
+    database: Database,
+}
+
+impl Imports {
+    pub(crate) fn new(database: Database) -> Imports {
+        // The revocation of a leftover lease is an ordinary transaction.
+        Imports { database: database.obeying_fences() }
     }
-    Ok(revision.plus(REVISION_MARGIN))
-}
 
-/// Checks the prefix of an import or an export.
-pub(crate) fn check_prefix(prefix: &Key) -> Result<(), Failure> {
-    if prefix.is_system() || prefix.0.len() > KEY_LIMIT {
-        let detail = format!("must have at most {KEY_LIMIT} bytes, and not begin with \\xff");
-        return Err(invalid("prefix", detail));
+    fn steps<'a>(&'a self, scoped: &'a Scoped<'a>) -> Importer<'a> {
+        Importer { database: &self.database, scoped, id: "", prefix: None }
     }
-    Ok(())
-}
 
-fn fence_lost(prefix: Option<&Key>) -> Failure {
-    refused(&format!(
-        "the import has lost its fence, as after a manual recovery, so clients can see \
-         its partial keys; stop them, run `{}`, and import again",
-        delete_command(prefix)
-    ))
-}
-
-fn refused(detail: &str) -> Failure {
-    Failure::new(ErrorCode::Unsatisfiable, detail)
-}
-
-/// Returns the steps of the import with this name. The routes admit only administrators.
-pub(crate) async fn importer<'a>(
-    scoped: &'a Scoped<'a>,
-    id: &'a str,
-) -> Result<Importer<'a>, Failure> {
-    if !(1..=ID_LIMIT).contains(&id.len()) {
-        return Err(invalid("id", format!("must have 1 to {ID_LIMIT} bytes")));
+    /// Returns the steps of the import with this name. The routes admit only administrators.
+    pub(crate) async fn importer<'a>(
+        &'a self,
+        scoped: &'a Scoped<'a>,
+        id: &'a str,
+    ) -> Result<Importer<'a>, Failure> {
+        if !(1..=ID_LIMIT).contains(&id.len()) {
+            return Err(invalid("id", format!("must have 1 to {ID_LIMIT} bytes")));
+        }
+        Ok(Importer { id, ..self.abandoner(scoped).await? })
     }
-    Ok(Importer { id, ..abandoner(scoped).await? })
-}
 
-/// Returns the steps for a caller that has no import of its own.
-pub(crate) async fn abandoner<'a>(scoped: &'a Scoped<'a>) -> Result<Importer<'a>, Failure> {
-    // `may_import` does not pass the fence of a prefix, which the principal cannot tell from that of a restore.
-    if is_prefix_fenced(scoped) {
-        scoped.principal().require_root()?;
-    } else {
-        scoped.principal().may_import()?;
+    /// Returns the steps for a caller that has no import of its own.
+    pub(crate) async fn abandoner<'a>(
+        &'a self,
+        scoped: &'a Scoped<'a>,
+    ) -> Result<Importer<'a>, Failure> {
+        // `may_import` does not pass the fence of a prefix, which the principal cannot tell from
+        // that of a restore.
+        if self.is_prefix_fenced() {
+            scoped.principal().require_root()?;
+        } else {
+            scoped.principal().may_import()?;
+        }
+        let importer = self.steps(scoped);
+
+        // The steps need the topology, and a version is returned only once that is known.
+        importer.version().await?;
+        Ok(importer)
     }
-    let importer = Importer { scoped, id: "", prefix: None };
 
-    // The steps need the topology, and a version is returned only once that is known.
-    importer.version().await?;
-    Ok(importer)
-}
+    /// Returns true if this gateway knows of the fence of a prefix's import.
+    pub(crate) fn is_prefix_fenced(&self) -> bool {
+        self.database.topology().is_some_and(|now| now.backups().prefix_import().is_some())
+    }
 
-/// Returns true if this gateway knows of the fence of a prefix's import.
-pub(crate) fn is_prefix_fenced(scoped: &Scoped<'_>) -> bool {
-    scoped.database().topology().is_some_and(|now| now.backups().prefix_import().is_some())
-}
+    /// Returns true if the import of a whole etcd is known to be unfinished at `version`. A failed
+    /// read counts as false.
+    pub(crate) async fn is_whole_unfinished(&self, scoped: &Scoped<'_>, version: Version) -> bool {
+        let read = self.unfinished(scoped, version);
+        scoped.principal().check_no_import().is_err()
+            || matches!(
+                timeout(STATE_PATIENCE, read).await,
+                Ok(Ok(Some(ImportRow { prefix: None, .. })))
+            )
+    }
 
-/// Returns true if the import of a whole etcd is known to be unfinished at `version`. A failed read counts as false.
-pub(crate) async fn has_unfinished_import(scoped: &Scoped<'_>, version: Version) -> bool {
-    let read = unfinished_import(scoped, version);
-    scoped.principal().check_no_import().is_err()
-        || matches!(
-            timeout(STATE_PATIENCE, read).await,
-            Ok(Ok(Some(ImportRow { prefix: None, .. })))
-        )
-}
-
-/// Returns the latest import if it is unfinished at a recent version.
-pub(crate) async fn unfinished_import(
-    scoped: &Scoped<'_>,
-    version: Version,
-) -> Result<Option<ImportRow>, Failure> {
-    let state = Importer { scoped, id: "", prefix: None }.state(version).await?;
-    Ok(state.filter(|state| !state.is_finished))
+    /// Returns the latest import if it is unfinished at a recent version.
+    pub(crate) async fn unfinished(
+        &self,
+        scoped: &Scoped<'_>,
+        version: Version,
+    ) -> Result<Option<ImportRow>, Failure> {
+        let state = self.steps(scoped).state(version).await?;
+        Ok(state.filter(|state| !state.is_finished))
+    }
 }
 
 /// The steps of one import. Each returns the cluster's version, and may be repeated.
 pub(crate) struct Importer<'a> {
+    database: &'a Database,
     scoped: &'a Scoped<'a>,
     id: &'a str,
     /// The prefix that is checked, discarded or begun, or `None` for all keys. Later steps take it from the row.
@@ -206,8 +200,12 @@ pub(crate) struct Importer<'a> {
 }
 
 impl Importer<'_> {
+    fn marks(&self) -> Marks<'_> {
+        Marks { database: self.database, within: self.scoped.deadline() }
+    }
+
     pub(crate) async fn version(&self) -> Result<Version, Failure> {
-        self.scoped.database().read_version(self.scoped.deadline()).await.map_err(failed)
+        self.database.read_version(self.scoped.deadline()).await.map_err(failed)
     }
 
     /// Waits for the recovery that raises the cluster's version above `floor`.
@@ -225,7 +223,7 @@ impl Importer<'_> {
 
     /// Refuses a continuous backup, unless the import has a prefix.
     fn check_backup(&self, prefix: Option<&Key>) -> Result<(), Failure> {
-        let topology = self.scoped.database().topology();
+        let topology = self.database.topology();
         if prefix.is_none() && topology.is_some_and(|now| now.backups().continuous.is_some()) {
             return Err(refused(
                 "the continuous backup would miss the imported keys; run `plinth backup stop`, and start it again \
@@ -238,13 +236,14 @@ impl Importer<'_> {
     /// Reads the row, and then awaits the current fence.
     pub(crate) async fn position(
         &self,
-        fence: impl Future<Output = Result<Option<Restore>, Failure>>,
+        fence: impl Future<Output = Result<Option<Import>, Failure>>,
     ) -> Result<Position, Failure> {
         let version = self.version().await?;
         let state = self.state(version).await?;
         let fence = fence.await?;
-        let fenced_prefix = fence.as_ref().and_then(Restore::imported_prefix).cloned();
-        Ok(Position { version, state, fence: fence.map(|fence| fence.id), fenced_prefix })
+        let name = fence.as_ref().map(|import| import.id().to_owned());
+        let fenced_prefix = fence.and_then(|import| import.prefix);
+        Ok(Position { version, state, fence: name, fenced_prefix })
     }
 
     /// Refuses to touch an unfinished import of other keys.
@@ -271,7 +270,7 @@ impl Importer<'_> {
     ) -> Result<(), Failure> {
         self.check_scope(position)?;
         if self.prefix.is_some() {
-            tenant::check(self.scoped, position.version, request.revision, &request.leases).await?;
+            self.marks().check(position.version, request.revision, &request.leases).await?;
         }
 
         let keys = match position.phase() {
@@ -289,8 +288,7 @@ impl Importer<'_> {
     pub(crate) async fn has_keys(&self, version: Version) -> Result<bool, Failure> {
         let mut rest = Some(imported_keys(self.prefix.as_ref()));
         while let Some(range) = rest {
-            let page =
-                self.scoped.database().scan(&range, version, 1, self.scoped.deadline()).await;
+            let page = self.database.scan(&range, version, 1, self.scoped.deadline()).await;
             let page = page.map_err(failed)?;
             if !page.rows.is_empty() {
                 return Ok(true);
@@ -363,7 +361,8 @@ impl Importer<'_> {
 
         let mut commit = RawCommit::default();
         if let Some(prefix) = &self.prefix {
-            commit.mutations = tenant::opening(self.scoped, prefix, position.version).await?;
+            let cluster = self.scoped.topology().await?.live.recorded.config.cluster_id;
+            commit.mutations = tenant::opening(cluster, prefix, position.version)?;
         }
         let state = ImportRow {
             id: self.id.to_owned(),
@@ -431,7 +430,7 @@ impl Importer<'_> {
     /// left could otherwise expire during this one, and remove the keys that were just imported under its id. `first_id` is
     /// the id in the row when the cluster was empty. Beside other keys, only the leases that such an import has marked are revoked.
     async fn revoke_leftover_leases(&self, first_id: Option<String>) -> Result<(), Failure> {
-        let (database, within) = (self.scoped.database(), self.scoped.deadline());
+        let (database, within) = (self.database, self.scoped.deadline());
         let unfinished =
             || Failure::new(ErrorCode::NotReady, "earlier leases are still being revoked");
         // Ids are ordered as unsigned numbers.
@@ -439,8 +438,8 @@ impl Importer<'_> {
         loop {
             let version = self.version().await?;
             let (ids, foreign) = if self.prefix.is_some() {
-                let ids = tenant::marked_leases(self.scoped, version).await?;
-                let foreign = tenant::foreign_leases(self.scoped, version, &ids).await?;
+                let ids = self.marks().marked_leases(version).await?;
+                let foreign = self.marks().foreign_leases(version, &ids).await?;
                 (ids, foreign)
             } else {
                 (
@@ -466,7 +465,7 @@ impl Importer<'_> {
                 })?;
             }
             if self.prefix.is_some() {
-                tenant::unmark(self.scoped, version, &ids).await?;
+                self.marks().unmark(version, &ids).await?;
             }
         }
     }
@@ -496,11 +495,10 @@ impl Importer<'_> {
         let ids: Vec<LeaseId> =
             leases.iter().map(|lease| stored_lease_id(None, lease.id)).collect();
         if state.prefix.is_some() {
-            tenant::check_leases(self.scoped, version, &ids).await?;
+            self.marks().check_leases(version, &ids).await?;
         }
         let records: Vec<Key> = ids.iter().copied().map(Lease::record_key).collect();
-        let stored =
-            self.scoped.database().get_many_raw(&records, version, self.scoped.deadline()).await;
+        let stored = self.database.get_many_raw(&records, version, self.scoped.deadline()).await;
         for ((id, lease), stored) in ids.into_iter().zip(leases).zip(stored.map_err(failed)?) {
             // A repeated batch finds its leases granted.
             if stored.is_none() {
@@ -547,9 +545,7 @@ impl Importer<'_> {
     }
 
     async fn state(&self, version: Version) -> Result<Option<ImportRow>, Failure> {
-        ImportRow::read(self.scoped.database(), version, self.scoped.deadline())
-            .await
-            .map_err(failed)
+        ImportRow::read(self.database, version, self.scoped.deadline()).await.map_err(failed)
     }
 
     fn own_state(&self, state: Option<ImportRow>) -> Result<ImportRow, Failure> {
@@ -565,18 +561,14 @@ impl Importer<'_> {
         state: &ImportRow,
     ) -> Result<Version, Failure> {
         if state.is_finished && state.prefix.is_some() {
-            tenant::close(self.scoped, version, &mut commit).await?;
+            self.marks().close(version, &mut commit).await?;
         }
 
         let key = ImportRow::key();
         commit.reads.push(KeyRange::single(&key));
         let value = Value::from(serde_json::json!(state).to_string().into_bytes());
         commit.mutations.push(Mutation::Set { key, value });
-        self.scoped
-            .database()
-            .commit_rows(version, commit, self.scoped.deadline())
-            .await
-            .map_err(failed)
+        self.database.commit_rows(version, commit, self.scoped.deadline()).await.map_err(failed)
     }
 }
 

@@ -12,6 +12,7 @@ use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Peers, Secrets, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
 use plinth_system_config::BOUNDARY_BYTES;
+use plinth_system_config::backup::Fence;
 use plinth_types::{Key, KeyRange, LEASE_KEYS};
 use tokio::time::sleep;
 
@@ -68,7 +69,12 @@ pub(crate) fn rebirth(
     let mut shape = Shape {
         nodes,
         coordinators: nodes,
-        from: Some(FromBackup { at: None, restore, boundaries, has_users: false }),
+        from: Some(FromBackup {
+            at: None,
+            fence: Fence::Restore(restore),
+            boundaries,
+            has_users: false,
+        }),
         ..Shape::default()
     };
     if let Some(sync) = scripted_sync {

@@ -173,7 +173,7 @@ async fn follow(
 ) -> Option<(JobStatus, State)> {
     let mut has_seen_midway = false;
     while scene.is_working() {
-        let is_fenced = database.topology().is_some_and(|it| it.backups().restore.is_some());
+        let is_fenced = database.topology().is_some_and(|it| it.fence().is_some());
         let is_watching = is_fenced && !has_seen_midway;
         let mut midway = None;
         if is_watching && let Ok(version) = database.read_version(WITHIN).await {

@@ -18,6 +18,7 @@ use plinth_backup::{Destinations, Store, plan_standby};
 use plinth_client::{ClientError, LEASE_CLOCK_KEYS, Topology};
 use plinth_simulation::When;
 use plinth_system_config::User;
+use plinth_system_config::backup::Fence;
 use plinth_system_config::backup::{Origin, Tenure};
 use plinth_types::{Key, KeyRange, UserName, Version};
 use tokio::time::{sleep, timeout};
@@ -78,7 +79,8 @@ pub(super) async fn found_standby(trial: &Trial, primary: &Site) -> anyhow::Resu
     let destinations: Arc<dyn Destinations> = Arc::new(trial.bucket.clone());
     let store = Store::open(&trial.runtime, &destinations, &trial.location()).await?;
     let plan = until("a restorable backup", async || Ok(plan_standby(&store, None).await?)).await?;
-    trial.direct(Directive::Found(Box::new(plan.restore))).await;
+    let fence = Fence::Standby { restore: plan.plan.restore, standby: plan.standby };
+    trial.direct(Directive::Found(Box::new(fence))).await;
     Ok(())
 }
 

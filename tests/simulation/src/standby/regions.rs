@@ -13,7 +13,7 @@ use plinth_node::cluster_file::FromBackup;
 use plinth_runtime::Random;
 use plinth_service::Secrets;
 use plinth_simulation::{Simulation, When};
-use plinth_system_config::backup::Restore;
+use plinth_system_config::backup::Fence;
 use plinth_system_config::{Parameters, ShardMap};
 use plinth_types::{Key, NodeId, Tag};
 use turmoil::Sim;
@@ -85,7 +85,7 @@ pub(super) enum Directive {
     /// Counts an event, and adds it to the account.
     Begin(Event),
     /// Starts the first standby.
-    Found(Box<Restore>),
+    Found(Box<Fence>),
     /// Begins random faults, if the run has any.
     Unsettle,
     /// Ends random faults.
@@ -173,9 +173,9 @@ impl Regions {
                 *self.counts.entry(format!("{event:?}")).or_default() += 1;
                 self.note(sim, &format!("the operator begins {event:?}"));
             }
-            Directive::Found(restore) => {
+            Directive::Found(fence) => {
                 let boundaries = WEST_BOUNDARIES.into_iter().map(Key::from).collect();
-                let from = FromBackup { at: None, restore: *restore, boundaries, has_users: false };
+                let from = FromBackup { at: None, fence: *fence, boundaries, has_users: false };
                 let west = &mut self.clusters[Side::West as usize];
                 west.restore_from(from);
                 west.power_on(sim);

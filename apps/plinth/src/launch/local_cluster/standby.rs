@@ -30,7 +30,8 @@ pub(super) async fn until_loaded(
     voice: &Voice,
 ) -> anyhow::Result<Option<StandbyStatus>> {
     let gateways = cluster.gateways();
-    let planned = cluster.file.from.as_ref().map(|it| it.restore.point.version);
+    let planned =
+        cluster.file.from.as_ref().and_then(|it| Some(it.fence.whole_restore()?.point.version));
     let (mut advanced, mut healthy) = (Instant::now(), Instant::now());
     loop {
         let role = first::<ClusterRole>(client, &gateways, "/v1/standby").await;

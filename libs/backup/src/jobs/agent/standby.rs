@@ -6,7 +6,7 @@ use plinth_api::standby::{
     ClusterRole, LEASE_GRACE_MS, MAX_LEASE_GRACE_MS, PromoteRequest, StandbyState, StandbyStatus,
 };
 use plinth_system_config::backup::{
-    BackupChange, BackupError, Backups, Promotion, Restore, StandbyChange, Tenure,
+    BackupChange, BackupError, Backups, Fence, Promotion, Restore, Standby, StandbyChange, Tenure,
 };
 use plinth_types::Version;
 use tokio::time::timeout;
@@ -29,6 +29,13 @@ const MAX_BEHIND_MS: u64 = 8_000;
 const FORECAST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Versions must leave room for the cluster's further life.
 const MAX_VERSION: Version = Version(1 << 62);
+
+/// A standby's state, and its part of the configuration.
+struct Following {
+    status: StandbyStatus,
+    restore: Restore,
+    standby: Box<Standby>,
+}
 
 impl Agent {
     /// Returns the standby's state as it was read last, or `None` if the cluster is no standby. Never waits.
@@ -81,9 +88,14 @@ impl Agent {
         Ok((role, backups))
     }
 
-    fn require_standby(&self, rows: &Rows) -> Result<(StandbyStatus, Restore), Error> {
+    fn require_standby(&self, rows: &Rows) -> Result<Following, Error> {
         let (role, backups) = self.role_from(rows)?;
-        role.standby.zip(backups.restore).ok_or_else(|| refused(&BackupError::NoStandby))
+        match (role.standby, backups.fence) {
+            (Some(status), Some(Fence::Standby { restore, standby })) => {
+                Ok(Following { status, restore, standby })
+            }
+            _ => Err(refused(&BackupError::NoStandby)),
+        }
     }
 
     /// Begins or cancels a promotion, which any gateway continues. Returns the standby's state before it.
@@ -104,14 +116,16 @@ impl Agent {
         }
 
         let rows = Rows::read(&self.env).await?;
-        let (mut status, restore) = self.require_standby(&rows)?;
+        let Following { mut status, restore, standby } = self.require_standby(&rows)?;
         if request.cancel {
-            return self.cancel_promotion(&rows, restore, request.dry_run).await.map(|()| status);
+            if let Some(promotion) = standby.promotion {
+                self.cancel_promotion(&rows, restore, promotion, request.dry_run).await?;
+            }
+            return Ok(status);
         }
 
         let default_ms = self.env.limits.segment_interval.as_millis() as u64;
-        let interval_ms =
-            restore.standby.as_ref().and_then(|it| it.interval_ms).unwrap_or(default_ms);
+        let interval_ms = standby.interval_ms.unwrap_or(default_ms);
         let unnoticed = StandbyJob::unnoticed(&rows, &restore);
         check_promotion(&status, unnoticed, request.force, MAX_BEHIND_MS + interval_ms)?;
 
@@ -131,10 +145,10 @@ impl Agent {
         &self,
         rows: &Rows,
         restore: Restore,
+        promotion: Promotion,
         is_dry_run: bool,
     ) -> Result<(), Error> {
         let refuse = |why: &str| Err(Error::Refused(why.to_owned()));
-        let Some(promotion) = restore.standby.and_then(|it| it.promotion) else { return Ok(()) };
         if promotion.is_forced {
             return refuse("a forced promotion cannot be cancelled");
         }
@@ -186,7 +200,7 @@ impl Agent {
     /// The cluster is no standby.
     pub async fn demote(&self) -> Result<StandbyStatus, Error> {
         let rows = Rows::read(&self.env).await?;
-        let (status, restore) = self.require_standby(&rows)?;
+        let Following { status, restore, .. } = self.require_standby(&rows)?;
         self.order(BackupChange::Standby { id: restore.id, change: StandbyChange::Discard })
             .await?;
         Ok(status)

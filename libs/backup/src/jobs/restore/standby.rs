@@ -36,7 +36,7 @@ mod view;
 
 use std::sync::Arc;
 
-use plinth_system_config::backup::BackupChange;
+use plinth_system_config::backup::{BackupChange, Fence};
 use tokio::time::{Instant, sleep};
 
 use self::holder::Holder;
@@ -95,15 +95,15 @@ async fn resume_role(env: &Env) -> Result<(), Error> {
         Some(StandbyJob { phase: Phase::Done, origin, .. }) => {
             BackupChange::ResumeRole { restore: None, origin }
         }
-        Some(StandbyJob { phase, mut restore, .. }) => {
+        Some(StandbyJob { phase, mut fence, .. }) => {
             // An opening cannot be undone, so it continues, and checks again that no other cluster has taken over. Any
             // earlier promotion is left to the operator.
-            if let Some(standby) = restore.as_mut().and_then(|it| it.standby.as_mut())
+            if let Some(Fence::Standby { standby, .. }) = fence.as_deref_mut()
                 && !matches!(phase, Phase::Opening(_))
             {
                 standby.promotion = None;
             }
-            BackupChange::ResumeRole { restore, origin: None }
+            BackupChange::ResumeRole { restore: fence, origin: None }
         }
     };
     env.change(change).await

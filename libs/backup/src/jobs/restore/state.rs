@@ -158,8 +158,7 @@ impl Restoring {
 
 impl Job for Restoring {
     fn pending(kind: JobKind, config: &Config, stored: Option<Restoring>) -> Option<Restoring> {
-        let is_own = |it: &&Restore| kind == JobKind::Restore && !it.is_import();
-        let configured = config.backups.restore.as_ref().filter(is_own);
+        let configured = config.backups.restore().filter(|_| kind == JobKind::Restore);
         match (stored, configured) {
             (Some(stored), _) => (stored.is_running() || configured.is_some()).then_some(stored),
             (None, None) => None,

@@ -359,7 +359,7 @@ impl RangeWatch {
     async fn catch_up(&mut self) -> Result<(), Failure> {
         // The watcher must move to the primary, which it would not do while it waits for a lost shard.
         let topology = self.feeds.database.topology();
-        if let Some(refusal) = topology.and_then(|it| plinth_api::standby::refusal(it.backups())) {
+        if let Some(refusal) = topology.and_then(|it| plinth_api::standby::refusal(it.fence()?)) {
             return Err(refusal.into());
         }
 

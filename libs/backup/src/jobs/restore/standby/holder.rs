@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plinth_system_config::backup::{BackupChange, Restore, Standby, StandbyChange};
+use plinth_system_config::backup::{BackupChange, Fence, Restore, Standby, StandbyChange};
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation};
 
 use super::state::{Phase, StandbyJob};
@@ -36,8 +36,12 @@ impl<'a> Holder<'a> {
         config: &'a Config,
         id: &str,
     ) -> Option<Holder<'a>> {
-        let restore = config.backups.restore.as_ref().filter(|it| it.id == id)?;
-        Some(Holder { env, claim, config, restore, standby: restore.standby.as_deref()? })
+        match &config.backups.fence {
+            Some(Fence::Standby { restore, standby }) if restore.id == id => {
+                Some(Holder { env, claim, config, restore, standby })
+            }
+            _ => None,
+        }
     }
 
     /// Waits until an operator's request or the end of the standby calls for another step.
@@ -81,7 +85,7 @@ impl<'a> Holder<'a> {
     /// Keeps a copy of the standby's configuration in the row, in case that is rebuilt.
     pub(super) async fn remember_config(&self) {
         let edit = self.claim.edit(|job| {
-            job.restore = Some(Box::new(self.restore.clone()));
+            job.fence = self.config.backups.fence.clone().map(Box::new);
 
             // A configuration that was rebuilt has no users, and must take the primary's settings again.
             if self.standby.users_at.is_none() {

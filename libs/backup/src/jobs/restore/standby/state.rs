@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::standby::{StandbyState, StandbyStatus};
 use plinth_system_config::Stamp;
-use plinth_system_config::backup::{Backups, Origin, Point, Restore, Standby, Tenure};
+use plinth_system_config::backup::{Backups, Fence, Origin, Point, Restore, Standby, Tenure};
 use plinth_types::{ClusterId, ConfigVersion, Key, Version};
 use serde::{Deserialize, Serialize};
 
@@ -109,9 +109,9 @@ pub(in crate::jobs) struct StandbyJob {
     /// True if the primary is known to heed the objects `verdict` and `following`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::jobs) has_succession: bool,
-    /// A copy of the configuration's restore. Rows from below format level 27 lack it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) restore: Option<Box<Restore>>,
+    /// A copy of the configuration's fence. Rows from below format level 27 lack it.
+    #[serde(rename = "restore", default, skip_serializing_if = "Option::is_none")]
+    pub(super) fence: Option<Box<Fence>>,
     /// A copy of the configuration's record of the promotion. Those rows lack it too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) origin: Option<Box<Origin>>,
@@ -136,7 +136,7 @@ impl StandbyJob {
             loss_floor,
             warnings: BTreeMap::new(),
             has_succession: false,
-            restore: None,
+            fence: None,
             origin: None,
         }
     }
@@ -213,9 +213,7 @@ impl Job for StandbyJob {
         if config.backups.is_role_unknown {
             return None;
         }
-        let Some((restore, standby)) =
-            config.backups.restore.as_ref().zip(config.backups.standby())
-        else {
+        let Some(Fence::Standby { restore, standby }) = &config.backups.fence else {
             // The promotion is in force, and the row must still say so.
             return stored.filter(|it| matches!(it.phase, Phase::Opening(_)));
         };
@@ -247,7 +245,7 @@ pub(in crate::jobs) fn status(
     backups: &Backups,
     now_ms: u64,
 ) -> Option<StandbyStatus> {
-    let (restore, standby) = backups.restore.as_ref().zip(backups.standby())?;
+    let Some(Fence::Standby { restore, standby }) = &backups.fence else { return None };
     let stored = rows.record::<StandbyJob>(JobKind::Standby).filter(|it| it.job.id == restore.id);
     let Record { job, gateway, error, .. } =
         stored.unwrap_or_else(|| Record::new(StandbyJob::new(restore, standby, None)));

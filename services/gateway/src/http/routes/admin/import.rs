@@ -19,9 +19,8 @@ use crate::http::parse::NoBody;
 use crate::http::routes::admission::Admitted;
 use crate::http::routes::codes::{COMMIT, READ};
 use crate::http::state::HttpGateway;
-use crate::import;
 use crate::import::accounts::Installation;
-use crate::import::{Importer, Phase, Position, check_prefix, is_prefix_fenced, version_floor};
+use crate::import::{Importer, Phase, Position, check_prefix, version_floor};
 
 /// How long the coordinators may take to accept an order.
 const ORDER: Duration = Duration::from_secs(3);
@@ -56,7 +55,7 @@ async fn begin(
     if let Some(prefix) = &prefix {
         check_prefix(prefix)?;
     }
-    let mut importer = import::importer(&scoped, &request.id).await?;
+    let mut importer = admitted.gateway().imports().importer(&scoped, &request.id).await?;
     importer.prefix = prefix;
     let steps = Steps { gateway: admitted.gateway(), importer };
 
@@ -83,11 +82,11 @@ async fn write(
     Json(batch): Json<ImportBatch>,
 ) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let importer = import::importer(&scoped, &batch.id).await?;
+    let importer = admitted.gateway().imports().importer(&scoped, &batch.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
 
     // This gateway may only be late to learn of the fence, so the coordinators decide.
-    if scoped.principal().check_no_import().is_ok() && !is_prefix_fenced(&scoped) {
+    if scoped.principal().check_no_import().is_ok() && !steps.gateway.imports().is_prefix_fenced() {
         steps.importer.check_fence(&Box::pin(steps.position()).await?)?;
     }
     let version = steps.importer.write(&batch.keys, &batch.leases).await?;
@@ -102,7 +101,7 @@ async fn finish(
     Json(request): Json<FinishImport>,
 ) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let importer = import::importer(&scoped, &request.id).await?;
+    let importer = admitted.gateway().imports().importer(&scoped, &request.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
     Ok(Json(ImportStep::at(Box::pin(steps.finish(request.revision)).await?)))
 }
@@ -125,7 +124,8 @@ async fn abandon(
     _: NoBody,
 ) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let steps = Steps { gateway: admitted.gateway(), importer: import::abandoner(&scoped).await? };
+    let importer = admitted.gateway().imports().abandoner(&scoped).await?;
+    let steps = Steps { gateway: admitted.gateway(), importer };
     Ok(Json(ImportStep::at(Box::pin(steps.abandon(query.keep_keys)).await?)))
 }
 
@@ -235,7 +235,7 @@ impl Steps<'_> {
             None => match self.fence().raise(request.revision, self.prefix()).await {
                 Ok(name) => name,
                 // Another request may have raised one first, which this one then shares.
-                Err(failure) => self.fence().current().await?.ok_or(failure)?.id,
+                Err(failure) => self.fence().current().await?.ok_or(failure)?.id().to_owned(),
             },
         };
         if first.phase() != Phase::Filling {
