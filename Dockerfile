@@ -54,7 +54,7 @@ RUN tools/jaeger-ui && cargo build --locked --profile "$PLINTH_PROFILE" --packag
 
 # The sources may be older than the empty crates that were just compiled, so Cargo would not notice them.
 COPY . .
-RUN find apps libs services -name '*.rs' -exec touch {} + \
+RUN find apps layers libs services -name '*.rs' -exec touch {} + \
  && cargo build --locked --profile "$PLINTH_PROFILE" --package plinth \
  && mv /build/*/plinth /usr/local/bin \
  && rm -r /build

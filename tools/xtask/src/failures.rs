@@ -44,7 +44,7 @@ fn rows(text: &str) -> Vec<Row> {
 /// The code of a package and of its tests, put together.
 fn code(root: &Path, package: &str) -> anyhow::Result<String> {
     let mut files: Vec<PathBuf> = Vec::new();
-    for above in ["services", "libs", "apps", "tests"] {
+    for above in ["services", "layers", "libs", "apps", "tests"] {
         let directory = root.join(above).join(package);
         if directory.is_dir() {
             collect(&directory, &mut files)?;

@@ -17,7 +17,8 @@ const PAGES: [&str; 7] = [
     "tests/processes/golden/README.md",
 ];
 /// What a path of code begins with.
-const ROOTS: [&str; 6] = ["libs/", "services/", "apps/", "tests/", "tools/", "examples/"];
+const ROOTS: [&str; 7] =
+    ["libs/", "layers/", "services/", "apps/", "tests/", "tools/", "examples/"];
 
 fn pages(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut pages: Vec<PathBuf> = PAGES.iter().map(|name| root.join(name)).collect();

@@ -10,7 +10,7 @@ use crate::sources::collect;
 /// The maximum lines of code in a function, including its signature.
 const LONGEST_FUNCTION: usize = 75;
 /// Where code stands.
-const ROOTS: [&str; 6] = ["libs", "services", "apps", "tests", "tools", "examples"];
+const ROOTS: [&str; 7] = ["libs", "layers", "services", "apps", "tests", "tools", "examples"];
 /// Paths and modules that only Linux has.
 const LINUX_PATHS: [&str; 5] = ["\"/proc/", "\"/proc\"", "\"/sys/", "\"/sys\"", "os::linux"];
 /// Names in rustix, tokio and std that Apple's systems lack. The list covers the likely ones, and is not complete.
@@ -130,7 +130,8 @@ fn faults(text: &str, is_test: bool) -> Vec<Fault> {
 
 /// Finds Linux-only calls in the product's source outside `libs/os`. `path` is relative to the repository's root.
 fn portability_faults(path: &Path, text: &str) -> Vec<Fault> {
-    let is_product = ["libs", "services", "apps"].iter().any(|root| path.starts_with(root));
+    let is_product =
+        ["libs", "layers", "services", "apps"].iter().any(|root| path.starts_with(root));
     let is_test = path.iter().any(|part| part == "tests" || part == "tests.rs");
     if !is_product || is_test || path.starts_with("libs/os") {
         return Vec::new();

@@ -16,7 +16,7 @@ const METHODS: [&str; 6] =
 /// Which services export the metrics that are registered outside of `services/`.
 const EXPORTERS: [(&str, &str); 4] = [
     ("libs/service/", "all"),
-    ("libs/backup/", "gateway"),
+    ("layers/", "gateway"),
     ("apps/node/src/certificate_monitor.rs", "all, with TLS"),
     ("apps/node/src/machine_metrics.rs", "[several](#processes-and-disks)"),
 ];
@@ -27,7 +27,7 @@ const ETCD_METRICS: &str = "services/gateway/src/etcd/metrics";
 /// Returns the table, sorted by name.
 pub(super) fn table(root: &Path) -> anyhow::Result<String> {
     let mut files = Vec::new();
-    for directory in ["libs", "services", "apps"] {
+    for directory in ["libs", "layers", "services", "apps"] {
         collect(&root.join(directory), &mut files)?;
     }
     let mut all = Vec::new();

@@ -275,7 +275,8 @@ pub(crate) mod tests {
 
     /// Returns a configuration with users, an issuer and backup settings.
     pub(crate) fn sample() -> Config {
-        let stored = include_bytes!("../../system-config/tests/golden/config-level-11.json");
+        let stored =
+            include_bytes!("../../../libs/system-config/tests/golden/config-level-11.json");
         let mut config: Config = decode_stored(stored).unwrap();
         config.backups.fence = None;
         config
@@ -323,7 +324,8 @@ pub(crate) mod tests {
 
     #[test]
     fn a_successor_can_take_roles_and_passwords_away_but_not_open_the_cluster() {
-        let stored = include_bytes!("../../system-config/tests/golden/config-level-19.json");
+        let stored =
+            include_bytes!("../../../libs/system-config/tests/golden/config-level-19.json");
         let protected: Config = decode_stored(stored).unwrap();
         let open = Config { authentication: Authentication::Off, ..protected.clone() };
         let restricted = |config: &Config, later: &Config| {

@@ -66,7 +66,8 @@ mod tests {
 
     /// Returns a configuration with a continuous backup and a restore.
     fn at_level(format_level: u32) -> Config {
-        let stored = include_bytes!("../../system-config/tests/golden/config-level-11.json");
+        let stored =
+            include_bytes!("../../../libs/system-config/tests/golden/config-level-11.json");
         let config: Config = decode_stored(stored).unwrap();
         Config { format_level, ..config }
     }
