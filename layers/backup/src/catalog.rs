@@ -20,7 +20,7 @@ use crate::format::{Manifest, Object, Segment, is_timeline};
 use crate::{Error, Store};
 
 /// Pages and segments that are read at a time.
-pub(crate) const READERS: usize = 4;
+pub const READERS: usize = 4;
 /// The most problems that are reported for a timeline.
 pub(crate) const PROBLEMS: usize = 20;
 /// Timelines that are read at a time.
@@ -30,24 +30,29 @@ const END_MANIFESTS: usize = 8;
 /// How often a timeline is read before a problem is believed.
 const ATTEMPTS: usize = 4;
 
-pub(crate) struct Timeline {
-    pub(crate) id: String,
+/// One unbroken history in a backup, as far as its ends show it.
+pub struct Timeline {
+    /// The timeline's name.
+    pub id: String,
     pub(crate) names: Names,
     /// The oldest and the newest manifests, as far as they are readable and the log reaches them.
-    pub(crate) manifests: BTreeMap<u64, Manifest>,
+    pub manifests: BTreeMap<u64, Manifest>,
     /// The number of manifests between those. Estimated if the timeline has more than a page of them.
     unread_manifests: u64,
     /// The last readable segment, without its changes. If its configuration is missing, it names the newest one that exists.
-    pub(crate) head: Option<(u64, Segment)>,
+    pub head: Option<(u64, Segment)>,
     /// Why the timeline's true end is not restorable, although it once was.
-    pub(crate) broken_end: Option<Error>,
+    pub broken_end: Option<Error>,
     /// The segments that the search for that configuration has found missing.
     holes: Vec<u64>,
     pub(crate) problems: Vec<Error>,
 }
 
 /// Returns the timelines, oldest first.
-pub(crate) async fn timelines(store: &Store) -> Result<Vec<Timeline>, Error> {
+///
+/// # Errors
+/// The bucket fails.
+pub async fn timelines(store: &Store) -> Result<Vec<Timeline>, Error> {
     let surveyed = read_all(store, false).await?;
     Ok(surveyed.into_iter().map(|(timeline, _)| timeline).collect())
 }
@@ -247,23 +252,25 @@ impl Timeline {
     }
 
     /// Returns the end of the last readable segment.
-    pub(crate) fn end(&self) -> Option<Point> {
+    pub fn end(&self) -> Option<Point> {
         self.head.as_ref().map(|(_, head)| head.end())
     }
 
     /// Returns the oldest and the newest restorable point, assuming that nothing in between is damaged.
-    pub(crate) fn span(&self) -> Option<(Point, Point)> {
+    pub fn span(&self) -> Option<(Point, Point)> {
         let (first, last) =
             (self.manifests.values().next()?.point, self.manifests.values().last()?.point);
         let end = self.end()?;
         Some((first, Point { unix_ms: end.unix_ms.max(last.unix_ms), ..end }))
     }
 
-    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+    /// Returns the cluster that has written the last readable segment.
+    pub fn cluster(&self) -> Option<ClusterId> {
         self.head.as_ref().map(|(_, head)| ClusterId(head.cluster))
     }
 
-    pub(crate) fn is_once(&self) -> bool {
+    /// Returns true if this is a one-off backup.
+    pub fn is_once(&self) -> bool {
         self.head.as_ref().is_some_and(|(_, head)| head.once)
     }
 

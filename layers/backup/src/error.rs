@@ -86,7 +86,7 @@ impl Error {
     }
 
     /// Returns true if an object is missing or damaged.
-    pub(crate) const fn is_damage(&self) -> bool {
+    pub const fn is_damage(&self) -> bool {
         matches!(self, Error::Missing(_) | Error::Damaged { .. } | Error::Hole { .. })
     }
 }

@@ -12,7 +12,7 @@ use plinth_types::{Key, LEASE_KEYS_END, LeaseId, Row, Value, Version};
 use serde::{Deserialize, Serialize};
 
 /// The key at which the last page of a snapshot ends.
-pub(crate) const END: Key = Key::from_static(LEASE_KEYS_END);
+pub const END: Key = Key::from_static(LEASE_KEYS_END);
 
 /// A row of a snapshot, or a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ impl Fields {
 
 impl Action {
     /// Returns the action that writes a row.
-    pub(crate) fn set(row: Row) -> Action {
+    pub fn set(row: Row) -> Action {
         assert!(!row.is_value_omitted(), "a backup must not store a row without its value");
         if row.has_default_fields() {
             return Action::Set(row.value);
@@ -72,7 +72,7 @@ impl Action {
 
 impl Entry {
     /// Returns its size in memory, approximately.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let rest = match &self.action {
             Action::Set(value) => value.0.len(),
             Action::SetRow(value, _) => value.0.len() + size_of::<Fields>(),
@@ -112,12 +112,12 @@ pub struct Segment {
 
 impl Segment {
     /// Returns the newest point that the segment restores.
-    pub(crate) fn end(&self) -> Point {
+    pub fn end(&self) -> Point {
         Point { version: self.to, unix_ms: self.marks.last().map_or(0, |mark| mark.unix_ms) }
     }
 
     /// Returns true if it continues a segment with this token and end.
-    pub(crate) fn follows(&self, (token, to): (u64, Version)) -> bool {
+    pub fn follows(&self, (token, to): (u64, Version)) -> bool {
         (self.previous_token, self.from) == (token, to)
     }
 }

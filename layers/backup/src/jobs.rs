@@ -8,31 +8,27 @@
 //! | `claim` | a job's row, and exclusive updates of it |
 //! | `rows` | reads the rows of all jobs |
 //! | `timeline`, `backup` | the stored state of a backup |
-//! | `changed_keys` | the summary of changes that lets quiet watches continue after a planned switch |
 //! | `stored_marks` | keeps the times of versions in the database while a backup is behind |
-//! | `long_reads`, `holds` | the versions that exports and backups need, and the reports that make storages keep them |
+//! | `holds` | the reports that make storages keep the versions that exports and backups need |
 //! | `flush` | asks the writer to upload at once, and waits for it |
 //! | `destinations`, `notices` | remember where the cluster has backed up, and send changes of users there |
-//! | `verification`, `restore` | the jobs that read a backup, including that of a standby |
-//! | `primary` | notices a standby and its promotion, and fences a replaced primary |
+//! | `verification`, `restore` | the jobs that read a backup |
 //! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
 //! | `supervisor` | takes the jobs that nobody runs |
 //! | `status`, `agent` | the operations behind the REST routes |
 //!
-//! Each module uses only those above it.
+//! Each module uses only those above it. The public items let a higher layer add a job: it
+//! implements [`Job`] for its state, and passes its work to [`Agent::supervise`].
 
 mod agent;
 mod backup;
-mod changed_keys;
 mod claim;
 mod clock;
 mod destinations;
 mod env;
 mod flush;
 mod holds;
-mod long_reads;
 mod notices;
-mod primary;
 mod restore;
 mod rows;
 mod status;
@@ -43,11 +39,16 @@ mod uptime;
 mod verification;
 mod writer;
 
-pub use agent::{Agent, LAST_SEGMENT, Readers};
-pub use changed_keys::InheritedWatches;
-pub use claim::JobKind;
-pub use env::{Limits, Order, OrderChange};
+pub use agent::{Agent, LAST_SEGMENT, Readers, refused};
+pub use backup::{Backup, Original};
+pub use claim::{Claim, Config, Job, JobKind, Record};
+pub use destinations::last_settings;
+pub use env::{Env, Limits, Order, OrderChange, WITHIN};
+pub use flush::{flush, reached};
 pub use holds::FullHold;
-pub use long_reads::{HeldVersion, LongReads};
-pub use restore::standby::{StandbyView, standby_view};
-pub use restore::{IMPORT_KEY, clear_import_undo, import_undo};
+pub use restore::{
+    IMPORT_KEY, Undoing, abandon_jobs, clear_import_undo, exact_mutation, import_undo,
+    keep_last_writes, marker_of_cluster, pack, undo_restore, unpack, write_reading_ahead,
+};
+pub use rows::Rows;
+pub use writer::WriterHook;

@@ -1,16 +1,14 @@
 //! Chooses the timeline, snapshot and segments from which a point is restored.
 
 use plinth_api::backup::RestorePlan;
-use plinth_system_config::backup::{Point, Restore, Standby};
+use plinth_system_config::backup::{Point, Restore};
 use plinth_system_config::bootstrap::VERSION_GAPS;
 use plinth_system_config::{SystemConfig, decode_stored};
-use plinth_types::{
-    ClusterId, ConfigVersion, ServiceRef, VERSION_GAP, VERSIONS_PER_SECOND, Version,
-};
+use plinth_types::{ClusterId, ServiceRef, VERSION_GAP, VERSIONS_PER_SECOND, Version};
 
 use crate::catalog::{self, Kind, PROBLEMS, Survey, Timeline};
 use crate::format::{Manifest, Object, Segment};
-use crate::{Error, Store, format_point, format_time, lineage, old_data};
+use crate::{Error, Store, format_point, format_time, lineage};
 
 /// A time is refused if the last state before it was recorded longer ago than this. States are recorded every second.
 const LONGEST_GAP_MS: u64 = 3_000;
@@ -55,63 +53,24 @@ pub async fn plan(store: &Store, timeline: Option<&str>, at: At) -> Result<Resto
     plan_among(store, timeline.map_or(Among::All, Among::Timeline), at).await
 }
 
-/// The founding of a standby.
-#[derive(Clone, Debug)]
-pub struct StandbyPlan {
-    /// The newest state of the primary.
-    pub plan: RestorePlan,
-    /// The standby's first settings.
-    pub standby: Box<Standby>,
-}
-
-/// Plans a new standby of the cluster that writes the newest continuous backup, or that has written `timeline`.
-///
-/// # Errors
-/// As [`plan`]; also if that cluster could not notice the standby's promotion.
-pub async fn plan_standby(store: &Store, timeline: Option<&str>) -> Result<StandbyPlan, Error> {
-    let among = timeline.map_or(Among::Continuous, Among::Timeline);
-    let plan = plan_among(store, among, At::Latest).await?;
-    let config = original_config(store, &plan.restore).await?;
-    let refused = |why: &dyn std::fmt::Display| {
-        Error::Refused(format!(
-            "the cluster that has written {} cannot have a standby: {why}",
-            store.location.url
-        ))
-    };
-    old_data::check_notices_standbys(&config).map_err(|why| refused(&why))?;
-    if config.parameters.forbid_standbys != 0 {
-        return Err(refused(&"it has the parameter forbid_standbys"));
-    }
-    let backup = config.backups.continuous.as_ref();
-    let backup = backup.ok_or_else(|| refused(&"run `plinth backup start` there first"))?;
-
-    let standby = Box::new(Standby {
-        since: ConfigVersion::default(),
-        primary: config.tenure(),
-        demoted_in: None,
-        discards: false,
-        users_at: None,
-        retention_ms: backup.retention_ms,
-        interval_ms: backup.interval_ms,
-        promotion: None,
-    });
-    Ok(StandbyPlan { plan, standby })
-}
-
 /// The timelines that a restore may use.
 #[derive(Clone, Copy)]
-pub(crate) enum Among<'a> {
+pub enum Among<'a> {
+    /// Every timeline.
     All,
+    /// The timelines of continuous backups.
     Continuous,
+    /// The timeline with this name.
     Timeline(&'a str),
+    /// The timelines that this cluster has written.
     Cluster(ClusterId),
 }
 
-pub(crate) async fn plan_among(
-    store: &Store,
-    among: Among<'_>,
-    at: At,
-) -> Result<RestorePlan, Error> {
+/// As [`plan`], with a choice of the timelines.
+///
+/// # Errors
+/// As [`plan`].
+pub async fn plan_among(store: &Store, among: Among<'_>, at: At) -> Result<RestorePlan, Error> {
     let all = catalog::timelines(store).await?;
     let is_candidate = |it: &&Timeline| match among {
         Among::All => true,
@@ -191,15 +150,20 @@ pub async fn original_config(
 }
 
 /// Decodes the configuration in the object with this name.
-pub(crate) fn decode_config(name: &str, stored: &[u8]) -> Result<SystemConfig<ServiceRef>, Error> {
+///
+/// # Errors
+/// It is malformed, or was written by a newer release.
+pub fn decode_config(name: &str, stored: &[u8]) -> Result<SystemConfig<ServiceRef>, Error> {
     decode_stored(stored).map_err(|error| {
         Error::Refused(format!("cannot read the configuration in {name}: {error}"))
     })
 }
 
+/// Returns a version that no cluster with these last points has reached.
+///
 /// The original may have gone on after its last upload: in step with the clock, and by a gap at each recovery. The margin
 /// is the one that a new founding of the coordinators uses (invariant 5).
-pub(crate) fn version_floor(ends: impl Iterator<Item = Point>, now_ms: u64) -> Version {
+pub fn version_floor(ends: impl Iterator<Item = Point>, now_ms: u64) -> Version {
     let reached = |end: Point| {
         end.version
             .plus(now_ms.saturating_sub(end.unix_ms).saturating_mul(VERSIONS_PER_SECOND / 1_000))

@@ -103,7 +103,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns true if the object at a position is a page of the snapshot.
-    pub(crate) const fn is_page(&self, position: usize) -> bool {
+    pub const fn is_page(&self, position: usize) -> bool {
         position < self.pages
     }
 

@@ -22,9 +22,12 @@ static OPENING: Semaphore = Semaphore::const_new(8);
 /// An open backup. Cheap to clone.
 #[derive(Clone)]
 pub struct Store {
-    pub(crate) location: Location,
-    pub(crate) bucket: Arc<dyn Bucket>,
-    pub(crate) runtime: Runtime,
+    /// The backup's place.
+    pub location: Location,
+    /// The backup's objects, as they are stored.
+    pub bucket: Arc<dyn Bucket>,
+    /// The source of randomness and of blocking tasks.
+    pub runtime: Runtime,
     pub(crate) key: Option<EncryptionKey>,
 }
 
@@ -102,6 +105,47 @@ impl Store {
         Ok(Store { location: location.clone(), bucket, runtime: runtime.clone(), key })
     }
 
+    /// Creates an object in JSON, outside any timeline, unless it exists. Returns its content in
+    /// either case, so that all who try agree on it.
+    ///
+    /// # Errors
+    /// The bucket fails, or the object is unreadable.
+    pub async fn settle<T: Serialize + DeserializeOwned>(
+        &self,
+        name: &str,
+        content: &T,
+    ) -> Result<T, Error> {
+        if let Some(existing) = self.load_settled(name).await? {
+            return Ok(existing);
+        }
+
+        let salt = self.runtime.random_u128().to_be_bytes();
+        let sealed = (serde_json::to_vec(content).ok())
+            .and_then(|json| envelope::seal(name, &json, self.key.as_ref(), salt))
+            .ok_or_else(|| Error::Refused(format!("cannot encode {name}")))?;
+        self.bucket.create(name.to_owned(), sealed).await?;
+
+        let created = self.load_settled(name).await?;
+        created.ok_or_else(|| {
+            Error::Unavailable(format!("{name} was written, but cannot be read yet"))
+        })
+    }
+
+    /// Returns an object of [`Store::settle`], if it exists.
+    ///
+    /// # Errors
+    /// The bucket fails, or the object is unreadable.
+    pub async fn load_settled<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
+        let Some(sealed) = self.bucket.get(name.to_owned()).await? else { return Ok(None) };
+        let content = envelope::open(name, &sealed, self.key.as_ref())
+            .and_then(|json| serde_json::from_slice(&json).map_err(|_| OpenError::Malformed));
+
+        let url = self.location.url.trim_end_matches('/');
+        content
+            .map(Some)
+            .map_err(|error| Error::Settings(format!("cannot read {url}/{name}: {error}")))
+    }
+
     fn url(&self, timeline: &str, object: Object) -> String {
         format!("{}/{}", self.location.url.trim_end_matches('/'), object.name(timeline))
     }
@@ -110,7 +154,8 @@ impl Store {
         Error::Missing(self.url(timeline, object))
     }
 
-    pub(crate) fn damaged(&self, timeline: &str, object: Object, detail: impl ToString) -> Error {
+    /// Returns the error for an object that cannot be used.
+    pub fn damaged(&self, timeline: &str, object: Object, detail: impl ToString) -> Error {
         Error::Damaged { object: self.url(timeline, object), detail: detail.to_string() }
     }
 

@@ -128,7 +128,10 @@ pub async fn restored_config(store: &Store, restore: &Restore) -> Result<Config,
 
 /// Returns the newer of a cluster's configurations in a timeline and, if it `has_notices`, in its last notice. Objects that
 /// cannot be used are left out.
-pub(crate) async fn newest_of(
+///
+/// # Errors
+/// The bucket fails.
+pub async fn newest_of(
     store: &Store,
     cluster: ClusterId,
     timeline: Option<&Timeline>,

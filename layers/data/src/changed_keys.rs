@@ -8,27 +8,26 @@
 //! | `own` | the summary that this primary keeps extending |
 //! | `inherited` | its predecessor's summary, as of the end of the promotion |
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_client::{ClientError, Database, LatestChange};
-use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, RangeVersions, Value, Version};
+use plinth_client::{ClientError, Database};
+use plinth_types::{BACKUP_KEYS, Key, KeyRange, RangeVersions, Value, Version};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::backup::Backup;
-use super::claim::Claim;
-use super::env::{Env, WITHIN};
-use crate::Error;
+/// Returns the key of the summary that this primary keeps extending.
+#[must_use]
+pub fn own_key() -> Key {
+    Key::from([BACKUP_KEYS, b"changed/own"].concat())
+}
 
-const OWN: &[u8] = b"own";
-const INHERITED: &[u8] = b"inherited";
-
-fn key(name: &[u8]) -> Key {
-    Key::from([BACKUP_KEYS, b"changed/", name].concat())
+/// Returns the key of the summary of this primary's predecessor.
+#[must_use]
+pub fn inherited_key() -> Key {
+    Key::from([BACKUP_KEYS, b"changed/inherited"].concat())
 }
 
 fn is_history_gone(error: &ClientError) -> bool {
@@ -37,128 +36,30 @@ fn is_history_gone(error: &ClientError) -> bool {
 
 /// A summary of the changes of users' keys. Its encoding is part of the backup format.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct ChangedKeys {
+pub struct ChangedKeys {
     /// Lower versions may belong to lost commits, an imported etcd or a former tenant, so no watch continues from them.
-    floor: Version,
+    pub floor: Version,
     /// `ranges` has every change after this version, up to `through`.
-    since: Version,
-    through: Version,
-    ranges: RangeVersions,
+    pub since: Version,
+    /// The version up to which the changes have been added.
+    pub through: Version,
+    /// The ranges that have changed, with the version of the last change in each.
+    pub ranges: RangeVersions,
 }
 
 impl ChangedKeys {
-    pub(super) fn encode(&self) -> Value {
+    /// Returns the stored form.
+    #[must_use]
+    pub fn encode(&self) -> Value {
         // Every collection has a known length, so this cannot fail.
         postcard::to_vec(self).unwrap_or_default().into()
     }
 
-    fn decode(value: &Value) -> Option<ChangedKeys> {
+    /// Decodes the stored form, unless it is malformed.
+    #[must_use]
+    pub fn decode(value: &Value) -> Option<ChangedKeys> {
         postcard::from_bytes(value.as_bytes()).ok()
     }
-
-    /// Returns the stored summary that the cluster's history continues, or an empty one at the start of that history.
-    pub(super) async fn load(env: &Env) -> Result<ChangedKeys, Error> {
-        let version = env.database.read_version(WITHIN).await?;
-        let topology = env.topology()?;
-        let rows = env.database.get_many_raw(&[key(OWN), key(INHERITED)], version, WITHIN).await?;
-        let decode = |index: usize| rows[index].as_ref().and_then(ChangedKeys::decode);
-
-        // A gateway that had not heard of the promotion may have inherited again, after clients had begun to write.
-        let promoted = topology.backups().origin.as_ref().map_or(Version::ZERO, |it| it.completed);
-        let inherited = decode(1).map(|it| ChangedKeys { through: it.through.min(promoted), ..it });
-
-        let start = topology.history_start(version);
-        let empty =
-            ChangedKeys { floor: start, since: start, through: start, ..ChangedKeys::default() };
-        Ok(decode(0).into_iter().chain(inherited).find(|it| it.through >= start).unwrap_or(empty))
-    }
-
-    /// Adds the changes up to the latest version.
-    pub(super) async fn catch_up(&mut self, env: &Env) -> Result<(), Error> {
-        let LatestChange { version, last_change } = env.database.latest_change(WITHIN).await?;
-        let keys = [KeyRange::user_keys()];
-        while self.through < version {
-            match env.database.row_changes(&keys, self.through, Duration::ZERO, WITHIN).await {
-                Ok(page) => {
-                    for change in page.changes {
-                        self.ranges.add(&change.key, change.to.as_ref(), change.version);
-                    }
-                    self.through = self.through.max(page.version);
-                }
-                // Any key may have changed in history that is gone, or that no replica can read.
-                Err(ClientError::Refused(problem))
-                    if matches!(problem.code, ErrorCode::HistoryGone | ErrorCode::Damaged) =>
-                {
-                    let start = env.topology()?.history_start(version);
-                    if self.through < start {
-                        self.floor = start;
-                    }
-                    self.since = self.since.max(last_change);
-                    self.through = version;
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
-
-        let topology = env.topology()?;
-        if let Some(import) = topology.backups().imported.last() {
-            self.floor = self.floor.max(import.completed);
-        }
-
-        // Whether a watch continues would tell a tenant which keys its predecessor had.
-        for start in topology.live.recorded.config.tenancy.history_starts.values() {
-            self.floor = self.floor.max(start.minus(1));
-        }
-        Ok(())
-    }
-
-    /// Returns the mutation with which a promoted cluster keeps its predecessor's summary, if that reaches the version that was
-    /// handed over. The cluster's keys must be those of that version, and its history must begin at `completed`.
-    pub(super) fn inherit(
-        encoded: &Value,
-        handed_over: Version,
-        completed: Version,
-    ) -> Option<Mutation> {
-        let summary = ChangedKeys::decode(encoded).filter(|it| it.through >= handed_over)?;
-        let value = ChangedKeys { through: completed, ..summary }.encode();
-        Some(Mutation::Set { key: key(INHERITED), value })
-    }
-}
-
-/// Extends the primary's summary while it has a standby, so that a switch need only add the last moments.
-pub(super) async fn keep(env: &Env, claim: &Claim<'_, Backup>) -> Result<Infallible, Error> {
-    let mut kept = None;
-    loop {
-        env.await_config(|it| it.backups.has_standby).await;
-
-        // The backup must not fail for the sake of watches, and its writer reports an outage.
-        if let Err(error) = extend(env, claim, &mut kept).await {
-            tracing::debug!(%error, "cannot summarize the changed keys");
-        }
-        sleep(env.limits.segment_interval).await;
-    }
-}
-
-async fn extend(
-    env: &Env,
-    claim: &Claim<'_, Backup>,
-    kept: &mut Option<ChangedKeys>,
-) -> Result<(), Error> {
-    let mut summary = match kept.take() {
-        Some(summary) => summary,
-        None => ChangedKeys::load(env).await?,
-    };
-    let before = (summary.since, summary.ranges.newest());
-    summary.catch_up(env).await?;
-
-    // Without changes the stored summary stays usable, because the feed resumes a quiet watch from any version.
-    if before != (summary.since, summary.ranges.newest()) {
-        claim
-            .commit(vec![Mutation::Set { key: key(OWN), value: summary.encode() }], |_| {})
-            .await?;
-    }
-    *kept = Some(summary);
-    Ok(())
 }
 
 /// Decides which watches of the previous primary continue in this cluster. Each gateway has one.
@@ -240,7 +141,7 @@ impl InheritedWatches {
         let mut cached = self.cached.lock().await;
         if cached.0 != completed {
             let version = database.read_version(within).await?;
-            let row = database.get_raw(&key(INHERITED), version, within).await?;
+            let row = database.get_raw(&inherited_key(), version, within).await?;
 
             // A later promotion or import leaves the row behind.
             let summary = row.as_ref().and_then(ChangedKeys::decode);

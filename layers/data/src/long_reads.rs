@@ -92,7 +92,7 @@ impl LongReads {
     }
 
     /// Forgets the reads that have ended, and returns the oldest version of the others.
-    pub(super) fn oldest(&self) -> Option<Version> {
+    pub fn oldest(&self) -> Option<Version> {
         let now = Instant::now();
         let mut versions = self.versions.lock();
         versions.retain(|_, it| Arc::strong_count(&it.calls) > 1 || now < it.until);

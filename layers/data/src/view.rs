@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use plinth_api::{ErrorCode, Problem, standby};
 use plinth_client::{ClientError, Database};
-use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Value, Version};
+use plinth_types::{BACKUP_KEYS, ClusterId, Key, KeyRange, Mutation, Value, Version};
+use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-use super::state::{PrimaryState, StandbyJob};
-use crate::jobs::claim::{JobKind, Record};
-use crate::jobs::restore::undo::{self, Marker};
+use crate::undo::Marker;
 
 /// The pause between two reads of the row while the keys are between two states.
 const POLL: Duration = Duration::from_millis(20);
@@ -21,19 +20,23 @@ fn key() -> Key {
     Key::from([BACKUP_KEYS, b"standby/view"].concat())
 }
 
-/// Returns the mutation that lets readers see the keys as this state of the primary.
-pub(super) fn show(state: PrimaryState) -> Mutation {
-    let versions = [state.point.version, state.unchanged_since].map(|it| it.0.to_be_bytes());
+/// Returns the mutation that lets readers see the keys as those of the primary at `version`. No
+/// user's key has changed there after `unchanged_since`.
+#[must_use]
+pub fn show(version: Version, unchanged_since: Version) -> Mutation {
+    let versions = [version, unchanged_since].map(|it| it.0.to_be_bytes());
     Mutation::Set { key: key(), value: versions.concat().into() }
 }
 
 /// Returns the mutation that makes readers wait.
-pub(super) fn hold() -> Mutation {
+#[must_use]
+pub fn hold() -> Mutation {
     Mutation::Set { key: key(), value: Value::default() }
 }
 
 /// Returns the mutation that makes readers fail.
-pub(super) fn remove() -> Mutation {
+#[must_use]
+pub fn remove() -> Mutation {
     Mutation::Clear { key: key() }
 }
 
@@ -76,7 +79,7 @@ pub async fn standby_view(
     let deadline = Instant::now() + within;
     while database.is_standby() {
         let local = database.read_version(within).await?;
-        let keys = [key(), undo::marker_key()];
+        let keys = [key(), Marker::key()];
         let mut rows = database.get_many_raw(&keys, local, within).await?;
         let (marker, row) = (rows.pop().flatten(), rows.pop().flatten());
 
@@ -105,6 +108,32 @@ pub async fn standby_view(
     Ok(None)
 }
 
+/// Returns the key of the row of the standby's job.
+#[must_use]
+pub fn job_key() -> Key {
+    Key::from([BACKUP_KEYS, b"job/standby"].concat())
+}
+
+/// Returns the cluster whose state the standby has, from the row of its job.
+#[must_use]
+pub fn shown_cluster(row: &Value) -> Option<ClusterId> {
+    #[derive(Deserialize)]
+    struct JobRow {
+        job: StandbyJob,
+    }
+    #[derive(Deserialize)]
+    struct StandbyJob {
+        state: Option<PrimaryState>,
+    }
+    #[derive(Deserialize)]
+    struct PrimaryState {
+        cluster: ClusterId,
+    }
+
+    let row: JobRow = serde_json::from_slice(row.as_bytes()).ok()?;
+    Some(row.job.state?.cluster)
+}
+
 /// Returns the target of a marker, unless that is a stale one of another cluster than the primary.
 async fn unfinished_keys(
     database: &Database,
@@ -112,8 +141,8 @@ async fn unfinished_keys(
     version: Version,
     within: Duration,
 ) -> Result<Option<KeyRange>, ClientError> {
-    let row = database.get_raw(&JobKind::Standby.key(), version, within).await?;
-    let state = row.as_ref().and_then(Record::<StandbyJob>::decode).and_then(|it| it.job.state);
-    let own = state.and_then(|it| Marker::of_cluster(marker, it.cluster).ok()?);
+    let row = database.get_raw(&job_key(), version, within).await?;
+    let primary = row.as_ref().and_then(shown_cluster);
+    let own = primary.and_then(|cluster| Marker::of_cluster(marker, cluster).ok()?);
     Ok(own.map(|it| it.target).or_else(|| Marker::imported_keys(marker)))
 }

@@ -1,26 +1,26 @@
-//! Reports on a standby, and turns an operator's requests into changes of its configuration.
+//! Starts the tasks of a gateway, reports on a standby, and turns an operator's requests into
+//! changes of its configuration.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::standby::{
     ClusterRole, LEASE_GRACE_MS, MAX_LEASE_GRACE_MS, PromoteRequest, StandbyState, StandbyStatus,
 };
+use plinth_backup::jobs::{
+    Agent, Backup, Env, JobKind, Original, Rows, WITHIN, last_settings, refused,
+};
+use plinth_backup::{Error, format_point};
+use plinth_service::Context;
 use plinth_system_config::backup::{
     BackupChange, BackupError, Backups, Fence, Promotion, Restore, Standby, StandbyChange, Tenure,
 };
 use plinth_types::Version;
 use tokio::time::timeout;
 
-use super::{Agent, refused};
-use crate::jobs::backup::{Backup, Original};
-use crate::jobs::claim::JobKind;
-use crate::jobs::destinations::History;
-use crate::jobs::env::WITHIN;
-use crate::jobs::primary;
-use crate::jobs::restore::standby::{self, StandbyJob};
-use crate::jobs::rows::Rows;
+use crate::state::{self, StandbyJob};
 use crate::succession::{self, Flag, Verdict};
-use crate::{Error, catalog, format_point};
+use crate::{job, primary};
 
 /// A planned promotion is refused if the standby is further behind than this, plus the interval between uploads. It would
 /// pause writes for long, or wait for a primary that is down.
@@ -37,13 +37,33 @@ struct Following {
     standby: Box<Standby>,
 }
 
-impl Agent {
+/// A gateway's part in a standby or its primary.
+pub struct StandbyAgent {
+    backups: Arc<Agent>,
+    env: Arc<Env>,
+}
+
+impl StandbyAgent {
+    /// Starts the tasks, for as long as the service lives. `backups` must have been started with
+    /// [`guard_writer`](crate::guard_writer).
+    #[must_use]
+    pub fn start(context: &Context, backups: Arc<Agent>) -> StandbyAgent {
+        let (scope, env) = (context.scope(), Arc::clone(backups.env()));
+        drop(scope.spawn("hurrying switches", hurry_switches(Arc::clone(&backups))));
+        drop(scope.spawn("watching former backups", primary::watch_former(Arc::clone(&env))));
+        drop(scope.spawn("resuming a standby", job::resume(Arc::clone(&env))));
+        backups.supervise::<StandbyJob>(scope, JobKind::Standby, |env, claim| {
+            Box::pin(job::run(env, claim))
+        });
+        StandbyAgent { backups, env }
+    }
+
     /// Returns the standby's state as it was read last, or `None` if the cluster is no standby. Never waits.
     #[must_use]
     pub fn last_standby_status(&self) -> Option<StandbyStatus> {
-        let rows = self.rows.borrow().clone();
+        let rows = self.backups.last_rows();
         let topology = self.env.database.topology()?;
-        standby::status(&rows.unwrap_or_default(), topology.backups(), self.env.runtime.unix_ms())
+        state::status(&rows, topology.backups(), self.env.runtime.unix_ms())
     }
 
     /// Returns whether the cluster is a primary or a standby, and its current state.
@@ -58,13 +78,13 @@ impl Agent {
     /// Returns the role as it was read last. Never waits.
     #[must_use]
     pub fn last_role(&self) -> Option<ClusterRole> {
-        let rows = self.rows.borrow().clone();
-        self.role_from(&rows.unwrap_or_default()).ok().map(|(role, _)| role)
+        let rows = self.backups.last_rows();
+        self.role_from(&rows).ok().map(|(role, _)| role)
     }
 
     fn role_from(&self, rows: &Rows) -> Result<(ClusterRole, Backups), Error> {
         let backups = self.env.topology()?.backups().clone();
-        let standby = standby::status(rows, &backups, self.env.runtime.unix_ms());
+        let standby = state::status(rows, &backups, self.env.runtime.unix_ms());
         if standby.is_some() {
             return Ok((ClusterRole { standby, ..ClusterRole::default() }, backups));
         }
@@ -135,7 +155,7 @@ impl Agent {
         }
         if !request.dry_run {
             let change = StandbyChange::RequestPromotion(promotion);
-            self.order(BackupChange::Standby { id: restore.id, change }).await?;
+            self.backups.order(BackupChange::Standby { id: restore.id, change }).await?;
         }
         Ok(status)
     }
@@ -162,7 +182,10 @@ impl Agent {
         }
 
         let store = self.env.open(&restore.location).await?;
-        let own = Tenure { cluster: self.cluster()?, name: promotion.name };
+        let own = Tenure {
+            cluster: self.env.topology()?.live.recorded.config.cluster_id,
+            name: promotion.name,
+        };
         if succession::propose_verdict(&store, &own, Verdict::Cancelled).await? == Verdict::Accepted
         {
             return refuse(
@@ -171,14 +194,14 @@ impl Agent {
         }
         Flag::Fenced.raise(&store, &own).await?;
         let change = StandbyChange::WithdrawPromotion(own.name);
-        self.order(BackupChange::Standby { id: restore.id, change }).await
+        self.backups.order(BackupChange::Standby { id: restore.id, change }).await
     }
 
     /// Returns a warning if the bucket has a newer state than the standby's timeline. A forced promotion does not load it.
     async fn newer_state(&self, restore: &Restore) -> Result<Option<String>, Error> {
         let job = Rows::read(&self.env).await?.record::<StandbyJob>(JobKind::Standby);
         let Some((own, version)) = job.and_then(|it| it.job.position()) else { return Ok(None) };
-        let timelines = catalog::timelines(&self.env.open(&restore.location).await?).await?;
+        let timelines = plinth_backup::timelines(&self.env.open(&restore.location).await?).await?;
 
         let (followed, others): (Vec<_>, Vec<_>) =
             timelines.iter().partition(|it| Some(&it.id) == own.as_ref());
@@ -201,7 +224,8 @@ impl Agent {
     pub async fn demote(&self) -> Result<StandbyStatus, Error> {
         let rows = Rows::read(&self.env).await?;
         let Following { status, restore, .. } = self.require_standby(&rows)?;
-        self.order(BackupChange::Standby { id: restore.id, change: StandbyChange::Discard })
+        self.backups
+            .order(BackupChange::Standby { id: restore.id, change: StandbyChange::Discard })
             .await?;
         Ok(status)
     }
@@ -218,7 +242,7 @@ impl Agent {
             let known = config.backups.followed.as_ref().or(config.backups.continuous.as_ref());
             let backup = match known {
                 Some(known) => Some(known.clone()),
-                None => History::read(&self.env).await?.last_settings().cloned(),
+                None => last_settings(&self.env).await?,
             };
             if backup.is_none() {
                 let why =
@@ -232,7 +256,7 @@ impl Agent {
                 keeps_backup: false,
                 backup: backup.map(Box::new),
             };
-            self.order(demotion).await?;
+            self.backups.order(demotion).await?;
             let _ =
                 timeout(WITHIN, self.env.await_config(|it| it.backups.standby().is_some())).await;
         }
@@ -245,8 +269,8 @@ impl Agent {
     /// The cluster is a standby or is unavailable, or a restored cluster's original still uploads.
     pub async fn forget_old_primary(&self) -> Result<(), Error> {
         let topology = self.env.topology()?;
-        match self.backups()?.unfenced {
-            Some(unfenced) => self.order(BackupChange::NoteFenced(unfenced.tenure)).await,
+        match self.backups.backups()?.unfenced {
+            Some(unfenced) => self.backups.order(BackupChange::NoteFenced(unfenced.tenure)).await,
             None => primary::replace_original(&self.env, &topology.live.recorded.config).await,
         }
     }
@@ -266,7 +290,7 @@ impl Agent {
         let topology = self.env.topology()?;
         let config = &topology.live.recorded.config;
         if config.backups.followed.is_some() {
-            self.order(BackupChange::ForgetFollowed).await?;
+            self.backups.order(BackupChange::ForgetFollowed).await?;
         }
         let Some(settings) = &config.backups.continuous else {
             return match config.backups.followed {
@@ -283,6 +307,20 @@ impl Agent {
     /// tell, or the cluster has become a standby.
     pub async fn confirm_role(&self) {
         primary::confirm(&self.env).await;
+    }
+}
+
+/// Ends the wait for the next poll at each step of a switch between clusters, since clients wait for those.
+async fn hurry_switches(backups: Arc<Agent>) {
+    let (mut layouts, mut seen) = (backups.env().database.layouts(), None);
+    while layouts.changed().await.is_ok() {
+        let step = layouts
+            .borrow_and_update()
+            .as_ref()
+            .and_then(|it| it.backups().standby().map(|standby| (it.epoch(), standby.clone())));
+        if std::mem::replace(&mut seen, step) != seen {
+            backups.wake();
+        }
     }
 }
 

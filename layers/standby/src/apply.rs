@@ -5,28 +5,28 @@
 //! promotion completes that without the bucket.
 
 use futures::TryStreamExt as _;
+use plinth_backup::Error;
+use plinth_backup::format::Entry;
+use plinth_backup::jobs::{exact_mutation, keep_last_writes, pack, unpack};
+use plinth_data::view;
 use plinth_system_config::backup::Point;
 use plinth_types::{Key, Mutation};
 
-use super::holder::{Holder, clear_staged, staged_prefix};
-use super::state::{LogPosition, Phase, PrimaryState, Staged};
-use super::view;
-use crate::format::Entry;
-use crate::jobs::restore::batches::keep_last_writes;
-use crate::jobs::restore::{mapping, packed};
-use crate::{Error, faults};
+use crate::faults;
+use crate::holder::{Holder, clear_staged, staged_prefix};
+use crate::state::{LogPosition, Phase, PrimaryState, Staged};
 
 /// A transaction is staged if it is larger than this many usual commits. The limits on a commit are then far off.
 const WHOLE_COMMITS: usize = 4;
 /// The packed rows that are read at a time.
 const READ_ROWS: usize = 64;
 
-pub(super) fn size(entries: &[Entry]) -> usize {
+pub(crate) fn size(entries: &[Entry]) -> usize {
     entries.iter().map(Entry::size).sum()
 }
 
 fn mutations(entries: Vec<Entry>) -> Vec<Mutation> {
-    let mut mutations = entries.into_iter().map(mapping::exact).collect();
+    let mut mutations = entries.into_iter().map(exact_mutation).collect();
     keep_last_writes(&mut mutations);
     mutations
 }
@@ -51,7 +51,7 @@ fn cut(entries: Vec<Entry>, commit_bytes: usize) -> Vec<Vec<Entry>> {
 }
 
 /// Applies the changes that lead from the keys' `state` at `log` to `end` at `end_log`. They must be in version order.
-pub(super) async fn changes(
+pub(crate) async fn changes(
     holder: &Holder<'_>,
     changes: &[Entry],
     (mut state, log): (PrimaryState, &LogPosition),
@@ -92,7 +92,7 @@ pub(super) async fn changes(
             finish_staging(holder, state, log).await?;
         } else {
             let mut mutations = mutations(entries);
-            mutations.push(view::show(state));
+            mutations.push(state.show());
             holder.commit(mutations, |job| job.reach(state, log)).await?;
         }
         if is_last {
@@ -102,13 +102,11 @@ pub(super) async fn changes(
 }
 
 /// Stages entries. They are written at once if the keys have no state to preserve.
-pub(super) async fn stage(holder: &Holder<'_>, entries: Vec<Entry>) -> Result<(), Error> {
+pub(crate) async fn stage(holder: &Holder<'_>, entries: Vec<Entry>) -> Result<(), Error> {
     for list in cut(entries, holder.env.limits.commit_bytes) {
         let job = holder.claim.job().await;
         if faults::on_served_state(&holder.env.runtime, job.state.is_some()) {
-            holder
-                .commit(packed::pack(&list_key(job.staged), list)?, |job| job.staged += 1)
-                .await?;
+            holder.commit(pack(&list_key(job.staged), list)?, |job| job.staged += 1).await?;
         } else {
             holder.commit(mutations(list), |_| {}).await?;
         }
@@ -117,7 +115,7 @@ pub(super) async fn stage(holder: &Holder<'_>, entries: Vec<Entry>) -> Result<()
 }
 
 /// Applies the staged entries, which lead to `state` at `log`.
-pub(super) async fn finish_staging(
+pub(crate) async fn finish_staging(
     holder: &Holder<'_>,
     state: PrimaryState,
     log: LogPosition,
@@ -126,16 +124,16 @@ pub(super) async fn finish_staging(
 }
 
 /// Continues to apply the staged entries. The first commit is the point of no return.
-pub(super) async fn staged(holder: &Holder<'_>, mut progress: Staged) -> Result<(), Error> {
+pub(crate) async fn staged(holder: &Holder<'_>, mut progress: Staged) -> Result<(), Error> {
     let count = holder.claim.job().await.staged;
     loop {
-        let list = packed::unpack::<Entry>(holder.env, &list_key(progress.next), READ_ROWS);
+        let list = unpack::<Entry>(holder.env, &list_key(progress.next), READ_ROWS);
         let mut mutations = mutations(list.try_collect().await?);
         progress.next += 1;
 
         if progress.next >= count {
             let Staged { state, log, .. } = progress;
-            mutations.extend([clear_staged(), view::show(state)]);
+            mutations.extend([clear_staged(), state.show()]);
             let finish = holder.commit(mutations, |job| {
                 job.reach(state, log);
                 job.staged = 0;

@@ -2,21 +2,15 @@
 
 use std::time::Duration;
 
+use plinth_backup::jobs::{Rows, WITHIN, abandon_jobs, flush, reached};
+use plinth_backup::{Error, Store};
 use plinth_system_config::backup::{Point, StandbyChange, Tenure};
-use plinth_types::{Key, KeyRange, Mutation};
 use tokio::time::timeout;
 
-use super::holder::{Holder, clear_staged};
-use super::state::{Phase, PrimaryState, StandbyJob};
-use super::{survey, view};
-use crate::jobs::changed_keys::ChangedKeys;
-use crate::jobs::claim::JobKind;
-use crate::jobs::env::WITHIN;
-use crate::jobs::flush;
-use crate::jobs::restore::{IMPORT_KEY, Restoring, stage};
-use crate::jobs::rows::Rows;
+use crate::holder::{Holder, clear_staged};
+use crate::state::{Phase, PrimaryState, StandbyJob};
 use crate::succession::{self, End, Flag, Handover};
-use crate::{Error, Store};
+use crate::{changed_keys, survey};
 
 /// How long one attempt waits for the last upload, before it looks whether the successor still waits.
 const FLUSH: Duration = Duration::from_secs(5);
@@ -24,7 +18,7 @@ const FLUSH: Duration = Duration::from_secs(5);
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Makes the cluster's own keys the standby's state, once no client can change them any more.
-pub(super) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
+pub(crate) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
     // Clients that have not heard of the demotion can commit until its epoch ends, and this claim with it.
     let (env, demoted_in) = (holder.env, holder.standby.demoted_in);
     if Some(holder.config.layout.epoch) <= demoted_in {
@@ -34,18 +28,14 @@ pub(super) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
 
     // The other jobs and an import must not continue after a later promotion, because the keys will have changed.
     let rows = Rows::read(env).await?;
-    let import = KeyRange::of_prefix(&Key::from_static(IMPORT_KEY));
-    let mut mutations = vec![clear_staged(), Mutation::ClearRange(import)];
-    for kind in [JobKind::Create, JobKind::Verify, JobKind::Restore, JobKind::DryRun] {
-        mutations.extend(rows.record::<Restoring>(kind).map(|it| stage::clear(&it.job)));
-        mutations.push(Mutation::Clear { key: kind.key() });
-    }
+    let mut mutations = vec![clear_staged()];
+    mutations.extend(abandon_jobs(&rows));
 
     let point =
         Point { version: env.database.read_version(WITHIN).await?, unix_ms: env.runtime.unix_ms() };
     let state =
         PrimaryState { cluster: holder.config.cluster_id, point, unchanged_since: point.version };
-    mutations.push(view::show(state));
+    mutations.push(state.show());
     let settle = |job: &mut StandbyJob| {
         job.note(point);
         job.state = Some(state);
@@ -57,7 +47,7 @@ pub(super) async fn fence(holder: &Holder<'_>) -> Result<(), Error> {
 }
 
 /// Uploads the last commits, and names them in the bucket. `uploaded` is the result of an earlier upload.
-pub(super) async fn hand_over(
+pub(crate) async fn hand_over(
     holder: &Holder<'_>,
     uploaded: Option<Handover>,
 ) -> Result<(), Error> {
@@ -116,8 +106,8 @@ async fn upload(
     }
 
     let is_complete = env.runtime.fault("standby.hands_over_early")
-        || flush::flush(env, settings, None, FLUSH).await.complete;
-    let Some((timeline, version)) = flush::reached(env).await?.filter(|_| is_complete) else {
+        || flush(env, settings, None, FLUSH).await.complete;
+    let Some((timeline, version)) = reached(env).await?.filter(|_| is_complete) else {
         return Err(Error::Unavailable("the backup does not have the last commits yet".to_owned()));
     };
 
@@ -136,7 +126,7 @@ async fn leave_changed_keys(
     store: &Store,
     tenure: &Tenure,
 ) -> Result<(), Error> {
-    let mut summary = ChangedKeys::load(holder.env).await?;
-    summary.catch_up(holder.env).await?;
+    let mut summary = changed_keys::load(holder.env).await?;
+    changed_keys::catch_up(&mut summary, holder.env).await?;
     succession::leave_changed_keys(store, tenure, &summary.encode()).await
 }

@@ -2,35 +2,34 @@
 
 use std::time::Duration;
 
+use plinth_backup::jobs::{Claim, Config, Env};
+use plinth_backup::{Error, Store};
+use plinth_data::view;
 use plinth_system_config::backup::{BackupChange, Fence, Restore, Standby, StandbyChange};
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation};
 
-use super::state::{Phase, StandbyJob};
-use super::view;
-use crate::jobs::claim::{Claim, Config};
-use crate::jobs::env::Env;
-use crate::{Error, Store};
+use crate::state::{Phase, StandbyJob};
 
-pub(super) struct Holder<'a> {
-    pub(super) env: &'a Env,
-    pub(super) claim: &'a Claim<'a, StandbyJob>,
-    pub(super) config: &'a Config,
-    pub(super) restore: &'a Restore,
-    pub(super) standby: &'a Standby,
+pub(crate) struct Holder<'a> {
+    pub(crate) env: &'a Env,
+    pub(crate) claim: &'a Claim<'a, StandbyJob>,
+    pub(crate) config: &'a Config,
+    pub(crate) restore: &'a Restore,
+    pub(crate) standby: &'a Standby,
 }
 
 /// Returns the prefix of the staged lists of entries.
-pub(super) fn staged_prefix() -> Key {
+pub(crate) fn staged_prefix() -> Key {
     Key::from([BACKUP_KEYS, b"standby/staged/"].concat())
 }
 
-pub(super) fn clear_staged() -> Mutation {
+pub(crate) fn clear_staged() -> Mutation {
     Mutation::ClearRange(KeyRange::of_prefix(&staged_prefix()))
 }
 
 impl<'a> Holder<'a> {
     /// Returns `None` unless the configuration is that of the standby with the name `id`.
-    pub(super) fn new(
+    pub(crate) fn new(
         env: &'a Env,
         claim: &'a Claim<'a, StandbyJob>,
         config: &'a Config,
@@ -45,27 +44,27 @@ impl<'a> Holder<'a> {
     }
 
     /// Waits until an operator's request or the end of the standby calls for another step.
-    pub(super) async fn until_outdated(&self) {
+    pub(crate) async fn until_outdated(&self) {
         let requests = |it: &Standby| (it.since, it.discards, it.promotion.clone());
         let known = Some(requests(self.standby));
         self.env.await_config(|it| it.backups.standby().map(requests) != known).await;
     }
 
-    pub(super) async fn open(&self) -> Result<Store, Error> {
+    pub(crate) async fn open(&self) -> Result<Store, Error> {
         self.env.open(&self.restore.location).await
     }
 
     /// Returns the interval at which the primary uploads a segment.
-    pub(super) fn upload_interval(&self) -> Duration {
+    pub(crate) fn upload_interval(&self) -> Duration {
         self.standby.interval_ms.map_or(self.env.limits.segment_interval, Duration::from_millis)
     }
 
-    pub(super) async fn change(&self, change: StandbyChange) -> Result<(), Error> {
+    pub(crate) async fn change(&self, change: StandbyChange) -> Result<(), Error> {
         self.env.change(BackupChange::Standby { id: self.restore.id.clone(), change }).await
     }
 
     /// Commits mutations together with a change of the job, which counts as progress.
-    pub(super) async fn commit(
+    pub(crate) async fn commit(
         &self,
         mutations: Vec<Mutation>,
         change: impl FnOnce(&mut StandbyJob),
@@ -78,12 +77,12 @@ impl<'a> Holder<'a> {
     }
 
     /// Begins another phase, without any staged entries.
-    pub(super) async fn enter(&self, phase: Phase) -> Result<(), Error> {
+    pub(crate) async fn enter(&self, phase: Phase) -> Result<(), Error> {
         self.commit(vec![clear_staged()], |job| (job.phase, job.staged) = (phase, 0)).await
     }
 
     /// Keeps a copy of the standby's configuration in the row, in case that is rebuilt.
-    pub(super) async fn remember_config(&self) {
+    pub(crate) async fn remember_config(&self) {
         let edit = self.claim.edit(|job| {
             job.fence = self.config.backups.fence.clone().map(Box::new);
 
@@ -96,7 +95,7 @@ impl<'a> Holder<'a> {
     }
 
     /// Makes the standby reload after a manual recovery of this cluster, which may have emptied shards.
-    pub(super) async fn check_losses(&self) -> Result<(), Error> {
+    pub(crate) async fn check_losses(&self) -> Result<(), Error> {
         let (job, loss_floor) = (self.claim.job().await, self.config.versions.loss_floor);
         if job.loss_floor == loss_floor {
             return Ok(());

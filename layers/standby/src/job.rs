@@ -1,55 +1,18 @@
-//! A standby: a restore of the whole cluster that follows its backup until it is promoted (ADR 45).
-//!
-//! | module | job |
-//! |---|---|
-//! | `state` | the job's row, and the status that it gives |
-//! | `view` | the row that tells readers which state of the primary the keys have |
-//! | `holder` | the gateway that runs the job |
-//! | `apply` | commits entries so that the keys go from one state of the primary to another |
-//! | `settings` | takes the primary's users and parameters |
-//! | `reload` | loads a snapshot, as its difference from the keys |
-//! | `survey` | finds the primary and its newest timeline |
-//! | `tail` | applies the next segments |
-//! | `demotion`, `promotion` | the two sides of a switch |
-//!
-//! Each module uses only those above it. The operator's requests are in the configuration, and the progress is in the row.
-//!
-//! A planned switch takes these steps. Any gateway continues each of them.
-//!
-//! | standby | bucket | primary |
-//! |---|---|---|
-//! | claims the succession | `successor`, `verdict` | accepts, and becomes a standby in a new epoch, which commits nothing for clients |
-//! | applies the segments | the last segments | uploads its last commits, and stops its backup |
-//! | waits until it has that version | `end` | names its last version |
-//! | raises its version, opens, and starts its backup | a new timeline | reloads from that, and follows it |
-
-mod apply;
-mod demotion;
-mod holder;
-mod promotion;
-mod reload;
-mod settings;
-mod state;
-mod survey;
-mod tail;
-mod view;
+//! The standby's job: takes the next step for the phase in its row and the operator's requests.
 
 use std::sync::Arc;
 
+use plinth_backup::jobs::{Claim, Env, JobKind, Rows};
+use plinth_backup::{Error, Store};
 use plinth_system_config::backup::{BackupChange, Fence};
 use tokio::time::{Instant, sleep};
 
-use self::holder::Holder;
-use self::state::Phase;
-pub(in crate::jobs) use self::state::{StandbyJob, status};
-use self::survey::Surveyor;
-use self::tail::Tail;
-pub use self::view::{StandbyView, standby_view};
-use crate::jobs::claim::{Claim, JobKind};
-use crate::jobs::env::Env;
-use crate::jobs::rows::Rows;
+use crate::holder::Holder;
+use crate::state::{Phase, StandbyJob};
 use crate::succession::{ATTACH_INTERVALS, Flag};
-use crate::{Error, Store};
+use crate::survey::Surveyor;
+use crate::tail::Tail;
+use crate::{apply, demotion, promotion, reload, survey};
 
 /// The next segment is looked for this many times per segment interval.
 const POLLS: u32 = 8;
@@ -58,7 +21,7 @@ const ATTEMPTS: u32 = 3;
 /// The bucket is searched for another timeline or primary once this many segments are overdue, and then as often.
 const SILENT_INTERVALS: u32 = 3;
 
-pub(in crate::jobs) async fn run(env: &Env, claim: &Claim<'_, StandbyJob>) -> Result<(), Error> {
+pub(crate) async fn run(env: &Env, claim: &Claim<'_, StandbyJob>) -> Result<(), Error> {
     let id = claim.job().await.id;
     loop {
         let topology = env.topology()?;
@@ -78,7 +41,7 @@ pub(in crate::jobs) async fn run(env: &Env, claim: &Claim<'_, StandbyJob>) -> Re
 
 /// Tells a configuration that `plinth recover` has rebuilt whether it is a standby's, or in which tenure it is a primary's.
 /// Only the job's row remembers that.
-pub(in crate::jobs) async fn resume(env: Arc<Env>) {
+pub(crate) async fn resume(env: Arc<Env>) {
     loop {
         env.await_config(|it| it.backups.is_role_unknown).await;
         if let Err(error) = resume_role(&env).await {

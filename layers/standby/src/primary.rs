@@ -8,16 +8,15 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use plinth_backup::jobs::{Backup, Claim, Config, Env, WITHIN};
+use plinth_backup::{Error, Store};
 use plinth_system_config::backup::{BackupChange, Continuous, Tenure};
 use tokio::time::{Instant, sleep, timeout};
 
-pub(super) use self::predecessors::replace_original;
-use super::backup::Backup;
-use super::changed_keys;
-use super::claim::{Claim, Config};
-use super::env::{Env, WITHIN};
+pub(crate) use self::predecessors::replace_original;
 use crate::succession::{self, Action, Event, Flag, State, Successor, Verdict, decide};
-use crate::{Error, Store, old_data};
+use crate::{changed_keys, old_data};
 
 /// A primary without a standby reads the bucket at this many segment intervals.
 const SLOW_INTERVALS: u32 = 5;
@@ -214,7 +213,7 @@ impl Responder {
 
 /// Cancels a planned switch that the primary never cancels by itself, once an operator has said
 /// that the standby is gone for good.
-pub(super) async fn cancel_old_claim(store: &Store, tenure: &Tenure) -> Result<(), Error> {
+pub(crate) async fn cancel_old_claim(store: &Store, tenure: &Tenure) -> Result<(), Error> {
     let (_, claims, event) = succession::claims(store, tenure).await?;
     if let Some(first) = claims.first()
         && event == Event::Requested
@@ -225,14 +224,34 @@ pub(super) async fn cancel_old_claim(store: &Store, tenure: &Tenure) -> Result<(
     Ok(())
 }
 
+/// Runs the writer of the continuous backup, and meanwhile responds to the standbys in its bucket.
+/// This is the [hook](plinth_backup::jobs::WriterHook) of a gateway's backups.
+pub fn guard_writer<'a>(
+    env: &'a Env,
+    claim: &'a Claim<'a, Backup>,
+    store: &'a Store,
+    writing: BoxFuture<'a, Result<(), Error>>,
+) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        // A primary that has been replaced must not begin a timeline, or add to its last one.
+        let topology = env.topology()?;
+        if topology.backups().has_standby {
+            let result = demote_if_succeeded(env, store, &topology.live.recorded.config).await;
+            result.or_else(|error| if error.needs_operator() { Ok(()) } else { Err(error) })?;
+        }
+
+        tokio::select! {
+            biased;
+            result = writing => result,
+            Err(error) = Box::pin(watch(env, claim, store)) => Err(error),
+        }
+    })
+}
+
 /// Keeps the configuration in line with the objects of the cluster's tenure, for as long as it writes its backup.
 ///
 /// The writer reports outages of the bucket, so they are only waited out here.
-pub(super) async fn watch(
-    env: &Env,
-    claim: &Claim<'_, Backup>,
-    store: &Store,
-) -> Result<Infallible, Error> {
+async fn watch(env: &Env, claim: &Claim<'_, Backup>, store: &Store) -> Result<Infallible, Error> {
     tokio::select! {
         biased;
         result = watch_tenure(env, store) => result,
@@ -336,7 +355,7 @@ async fn watch_followers(
 
 /// Watches over the buckets that no job of this primary writes, and over the primary that it has replaced. Every gateway does
 /// this without a claim, because the backup may be off, and each step can be repeated.
-pub(super) async fn watch_former(env: Arc<Env>) {
+pub(crate) async fn watch_former(env: Arc<Env>) {
     let env = &*env;
     let has_work = |config: &Config| {
         let backups = &config.backups;
@@ -362,11 +381,7 @@ pub(super) async fn watch_former(env: Arc<Env>) {
 }
 
 /// Makes the cluster a standby if its tenure has ended. Returns once this gateway has that configuration.
-pub(super) async fn demote_if_succeeded(
-    env: &Env,
-    store: &Store,
-    config: &Config,
-) -> Result<(), Error> {
+async fn demote_if_succeeded(env: &Env, store: &Store, config: &Config) -> Result<(), Error> {
     if !is_primary(config) {
         return Ok(());
     }
@@ -388,7 +403,7 @@ async fn find_demotion(
 
 /// Looks for a successor once, when a gateway starts. A primary that returns after a promotion then accepts no write, although
 /// its backup takes some seconds to resume.
-pub(super) async fn confirm(env: &Env) {
+pub(crate) async fn confirm(env: &Env) {
     env.await_config(|_| true).await;
     let Ok(topology) = env.topology() else { return };
     let config = &topology.live.recorded.config;

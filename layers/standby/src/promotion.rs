@@ -3,22 +3,20 @@
 use std::time::Duration;
 
 use futures::future::join;
+use plinth_backup::jobs::{Claim, Config, WITHIN, marker_of_cluster, undo_restore};
+use plinth_backup::{Error, Store, version_floor};
 use plinth_client::StoredClock;
+use plinth_data::undo::Marker;
+use plinth_data::view;
 use plinth_system_config::backup::{Point, Promoted, Promotion, StandbyChange, Tenure};
 use plinth_types::Version;
 use tokio::time::timeout;
 
-use super::holder::{Holder, clear_staged};
-use super::state::{Phase, PrimaryState, StandbyJob};
-use super::tail::Tail;
-use super::{settings, survey, view};
-use crate::jobs::changed_keys::ChangedKeys;
-use crate::jobs::claim::{Claim, Config};
-use crate::jobs::env::WITHIN;
-use crate::jobs::restore::undo::{self, Marker};
-use crate::plan::version_floor;
+use crate::holder::{Holder, clear_staged};
+use crate::state::{Phase, PrimaryState, StandbyJob};
 use crate::succession::{self, Action, End, Event, Flag, State, Successor, decide};
-use crate::{Error, Store, faults};
+use crate::tail::Tail;
+use crate::{changed_keys, faults, settings, survey};
 
 /// How long a forced promotion waits for the bucket's first response.
 const BUCKET_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -49,7 +47,7 @@ async fn own_claim(holder: &Holder<'_>, promotion: &Promotion) -> Result<Success
 }
 
 /// Asks the primary to hand over. Gives the promotion up if another standby has asked first, or if this one cannot ask.
-pub(super) async fn claim(
+pub(crate) async fn claim(
     holder: &Holder<'_>,
     store: &Store,
     promotion: &Promotion,
@@ -109,7 +107,7 @@ async fn withdraw<T>(
 }
 
 /// Begins to open the cluster if the primary has handed over, and the standby has its last commits. Returns true then.
-pub(super) async fn check_handover(
+pub(crate) async fn check_handover(
     holder: &Holder<'_>,
     store: &Store,
     promotion: &Promotion,
@@ -135,7 +133,7 @@ pub(super) async fn check_handover(
 }
 
 /// Tells the primary that the standby still waits for its planned switch, if it has asked for one.
-pub(super) async fn show_life(holder: &Holder<'_>, store: &Store) {
+pub(crate) async fn show_life(holder: &Holder<'_>, store: &Store) {
     if let Some(promotion) = &holder.standby.promotion {
         // The primary may lower the flag at any moment, so a failure means nothing.
         let _ = Flag::Waiting.raise(store, &own_tenure(holder, promotion)).await;
@@ -143,21 +141,21 @@ pub(super) async fn show_life(holder: &Holder<'_>, store: &Store) {
 }
 
 /// Takes what the bucket gives quickly, and begins to open the cluster in any case.
-pub(super) async fn force(holder: &Holder<'_>, promotion: &Promotion) -> Result<(), Error> {
+pub(crate) async fn force(holder: &Holder<'_>, promotion: &Promotion) -> Result<(), Error> {
     if matches!(holder.claim.job().await.phase, Phase::Reloading(_)) {
         holder.env.runtime.mark("standby.promoted_while_reloading");
         holder.enter(Phase::Following).await?;
     }
 
     let first = holder.claim.job().await.primary;
-    let (is_claimed, is_complete) = match timeout(BUCKET_TIMEOUT, holder.open()).await {
+    let Takeover { is_claimed, is_complete } = match timeout(BUCKET_TIMEOUT, holder.open()).await {
         Ok(Ok(store)) => {
             // A bucket that is only slow has the last commits and users, and is worth a longer wait than one that hangs.
             let responds = timeout(BUCKET_TIMEOUT, succession::end(&store, &first)).await.is_ok();
             let limit = if responds { SLOW_STEP } else { QUICK_STEP };
             take_over(holder, &store, promotion, limit).await?
         }
-        _ => (false, false),
+        _ => Takeover { is_claimed: false, is_complete: false },
     };
 
     let unclaimed = "the bucket has not taken this cluster's claim, so the old primary is not fenced; this cluster keeps trying";
@@ -174,13 +172,21 @@ pub(super) async fn force(holder: &Holder<'_>, promotion: &Promotion) -> Result<
     begin_opening(holder, promotion, None).await
 }
 
-/// Claims the succession and applies the rest of the backup, with a limit on each step. Returns whether each has succeeded.
+/// The outcome of a forced promotion's use of the bucket.
+struct Takeover {
+    /// True if the bucket has this cluster's claim.
+    is_claimed: bool,
+    /// True if the standby has everything that the primary has uploaded.
+    is_complete: bool,
+}
+
+/// Claims the succession and applies the rest of the backup, with a limit on each step.
 async fn take_over(
     holder: &Holder<'_>,
     store: &Store,
     promotion: &Promotion,
     limit: Duration,
-) -> Result<(bool, bool), Error> {
+) -> Result<Takeover, Error> {
     // The new primary repeats the claim, so the old one is stopped late rather than never.
     let (own, first) = (own_claim(holder, promotion).await?, holder.claim.job().await.primary);
     let search = async {
@@ -204,7 +210,7 @@ async fn take_over(
             result => result?,
         }
     }
-    Ok((is_claimed, is_complete))
+    Ok(Takeover { is_claimed, is_complete })
 }
 
 /// Applies segments for as long as they can be read and used. Returns true if it has reached the end of the timeline.
@@ -241,7 +247,7 @@ async fn begin_opening(
 }
 
 /// Raises the version, and makes the cluster the primary.
-pub(super) async fn open(holder: &Holder<'_>, floor: Version) -> Result<(), Error> {
+pub(crate) async fn open(holder: &Holder<'_>, floor: Version) -> Result<(), Error> {
     let (env, job) = (holder.env, holder.claim.job().await);
     let (Some(promotion), Some(state)) = (&holder.standby.promotion, job.state) else {
         // This gateway's configuration is older than the row.
@@ -259,10 +265,12 @@ pub(super) async fn open(holder: &Holder<'_>, floor: Version) -> Result<(), Erro
     withdraw_if_replaced(holder, promotion, state).await?;
 
     // The primary may have been restoring a prefix. As in any restored cluster, that is undone.
-    let marker = env.database.get_raw(&undo::marker_key(), version, WITHIN).await?;
-    if marker.map(|it| Marker::of_cluster(&it, state.cluster)).transpose()?.flatten().is_some() {
+    let marker = env.database.get_raw(&Marker::key(), version, WITHIN).await?;
+    if let Some(row) = marker
+        && marker_of_cluster(&row, state.cluster)?.is_some()
+    {
         holder.claim.save(|job| job.received = None).await?;
-        undo::run(env, holder.claim).await?;
+        undo_restore(env, holder.claim).await?;
     }
 
     let completed = holder.claim.save(|_| {}).await?;
@@ -302,7 +310,7 @@ async fn inherit_changed_keys(
         }
         result => result?,
     };
-    match summary.and_then(|it| ChangedKeys::inherit(&it, received, completed)) {
+    match summary.and_then(|it| changed_keys::inherit(&it, received, completed)) {
         Some(row) => holder.commit(vec![row], |_| {}).await,
         None => Ok(()),
     }
@@ -335,7 +343,7 @@ async fn withdraw_if_replaced(
                 job.warn(StandbyJob::UNCLAIMED, None);
                 job.warn(StandbyJob::UNREAD, None);
             };
-            holder.commit(vec![view::show(kept)], follow).await?;
+            holder.commit(vec![kept.show()], follow).await?;
             withdraw(holder, &holder.open().await?, promotion).await
         }
         _ => Err(Error::Unavailable("the bucket no longer has the primary's handover".to_owned())),
@@ -343,7 +351,7 @@ async fn withdraw_if_replaced(
 }
 
 /// Ends the job of a cluster that has become the primary.
-pub(super) async fn finish(claim: &Claim<'_, StandbyJob>, config: &Config) -> Result<(), Error> {
+pub(crate) async fn finish(claim: &Claim<'_, StandbyJob>, config: &Config) -> Result<(), Error> {
     // A gateway that has outlived `plinth recover` must not take the rebuilt configuration for a primary's.
     if config.backups.is_role_unknown {
         return Err(Error::Superseded);

@@ -5,18 +5,17 @@
 
 use std::iter::Peekable;
 
+use plinth_backup::format::{Action, END, Entry};
+use plinth_backup::jobs::{WITHIN, write_reading_ahead};
+use plinth_backup::{Error, Replay, Step};
 use plinth_system_config::backup::Point;
 use plinth_types::{Key, KeyRange, KeyRow};
 
-use super::apply;
-use super::holder::Holder;
-use super::state::{LogPosition, Phase, PrimaryState, Reload};
-use crate::format::{Action, END, Entry};
-use crate::jobs::env::WITHIN;
-use crate::jobs::restore::batches::write_reading_ahead;
-use crate::{Error, Replay, Step};
+use crate::apply;
+use crate::holder::Holder;
+use crate::state::{LogPosition, Phase, PrimaryState, Reload};
 
-pub(super) async fn run(holder: &Holder<'_>, reload: Reload) -> Result<(), Error> {
+pub(crate) async fn run(holder: &Holder<'_>, reload: Reload) -> Result<(), Error> {
     let result = stage_all(holder, &reload).await;
     if result.as_ref().is_err_and(Error::is_damage) {
         // The snapshot may have expired. The next survey chooses the newest.

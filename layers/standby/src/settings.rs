@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 
 use plinth_api::ErrorCode;
+use plinth_backup::jobs::{Config, Order};
+use plinth_backup::{Error, Store, original_config};
 use plinth_system_config::backup::{PrimarySettings, StandbyChange};
 
-use super::holder::Holder;
-use crate::jobs::claim::Config;
-use crate::jobs::env::Order;
+use crate::holder::Holder;
+use crate::old_data;
 use crate::succession::chosen_parameters;
-use crate::{Error, Store, old_data, original_config};
 
 /// Takes the settings of a primary with this configuration.
-pub(super) async fn adopt(
+pub(crate) async fn adopt(
     holder: &Holder<'_>,
     store: &Store,
     primary: &Config,

@@ -3,19 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::standby::{StandbyState, StandbyStatus};
+use plinth_backup::jobs::{Config, Job, JobKind, Record, Rows, Undoing};
+use plinth_data::view;
 use plinth_system_config::Stamp;
 use plinth_system_config::backup::{Backups, Fence, Origin, Point, Restore, Standby, Tenure};
-use plinth_types::{ClusterId, ConfigVersion, Key, Version};
+use plinth_types::{ClusterId, ConfigVersion, Key, Mutation, Version};
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::claim::{Config, Job, JobKind, Record};
-use crate::jobs::restore::undo::Undoing;
-use crate::jobs::rows::Rows;
 use crate::succession::{Handover, Successor, base, chosen_parameters};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Phase {
+pub(crate) enum Phase {
     /// A former primary waits for an epoch without clients' commits.
     Fencing,
     /// A former primary uploads its last commits, and then names them in the bucket.
@@ -33,88 +32,95 @@ pub(super) enum Phase {
 
 /// The state of a primary at one committed version.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct PrimaryState {
-    pub(super) cluster: ClusterId,
+pub(crate) struct PrimaryState {
+    pub(crate) cluster: ClusterId,
     /// The version, and the last time at which it is known to have been current.
-    pub(super) point: Point,
+    pub(crate) point: Point,
     /// No user's key has changed after this version.
-    pub(super) unchanged_since: Version,
+    pub(crate) unchanged_since: Version,
+}
+
+impl PrimaryState {
+    /// Returns the mutation that lets readers see the keys as this state.
+    pub(crate) fn show(self) -> Mutation {
+        view::show(self.point.version, self.unchanged_since)
+    }
 }
 
 /// The place in a timeline's log at which the standby continues.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct LogPosition {
-    pub(super) timeline: String,
+pub(crate) struct LogPosition {
+    pub(crate) timeline: String,
     /// The number of the next segment. The keys may have its first versions already.
-    pub(super) next: u64,
+    pub(crate) next: u64,
     /// The token and end of the segment before it, unless a snapshot came in between.
-    pub(super) previous: Option<(u64, Version)>,
+    pub(crate) previous: Option<(u64, Version)>,
     /// The segment whose configuration was taken last. A reload takes the newest, before the segments that lead up to it.
-    pub(super) config_segment: u64,
+    pub(crate) config_segment: u64,
 }
 
 /// The progress of loading a snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Reload {
-    pub(super) plan: Restore,
-    pub(super) cluster: ClusterId,
-    pub(super) config_segment: u64,
+pub(crate) struct Reload {
+    pub(crate) plan: Restore,
+    pub(crate) cluster: ClusterId,
+    pub(crate) config_segment: u64,
     /// The next object of the plan.
-    pub(super) position: usize,
+    pub(crate) position: usize,
     /// The first key that has not been compared with the snapshot.
-    pub(super) cursor: Key,
-    pub(super) percent: u32,
+    pub(crate) cursor: Key,
+    pub(crate) percent: u32,
 }
 
 /// The progress of applying staged entries, and the result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Staged {
+pub(crate) struct Staged {
     /// The next list to apply.
-    pub(super) next: u64,
-    pub(super) state: PrimaryState,
-    pub(super) log: LogPosition,
+    pub(crate) next: u64,
+    pub(crate) state: PrimaryState,
+    pub(crate) log: LogPosition,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(in crate::jobs) struct StandbyJob {
-    /// The name of the restore in the configuration.
-    pub(super) id: String,
+pub(crate) struct StandbyJob {
+    /// The name of the fence in the configuration.
+    pub(crate) id: String,
     since: ConfigVersion,
-    pub(super) phase: Phase,
+    pub(crate) phase: Phase,
     /// The last tenure in the chain of successors that the standby knows.
-    pub(super) primary: Tenure,
+    pub(crate) primary: Tenure,
     /// The state that the keys have, except in [`Phase::Applying`]. `None` while they have none.
-    pub(super) state: Option<PrimaryState>,
+    pub(crate) state: Option<PrimaryState>,
     /// `None` if no segment continues the state.
-    pub(super) log: Option<LogPosition>,
+    pub(crate) log: Option<LogPosition>,
     /// The number of staged lists of entries.
-    pub(super) staged: u64,
+    pub(crate) staged: u64,
     /// The highest version that any primary is known to have had, and its time.
-    pub(super) furthest: Point,
+    pub(crate) furthest: Point,
     /// The primary's parameters when they were last compared.
-    pub(super) parameters: Option<BTreeMap<String, u64>>,
+    pub(crate) parameters: Option<BTreeMap<String, u64>>,
     /// The stamp of the newest configuration that was taken from the primary.
-    pub(super) adopted: Option<Stamp>,
+    pub(crate) adopted: Option<Stamp>,
     /// The timelines that were passed over for another. A primary that was rolled back has left higher versions in them.
-    pub(super) passed: BTreeSet<String>,
+    pub(crate) passed: BTreeSet<String>,
     /// The version that a former primary has handed over, until its successor is known to have it.
-    pub(super) handed_over: Option<Version>,
+    pub(crate) handed_over: Option<Version>,
     /// The version that the primary has handed over to this standby, while the keys are still exactly those of that version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) received: Option<Version>,
+    pub(crate) received: Option<Version>,
     /// This cluster's loss floor when the state was last known to be whole.
-    pub(super) loss_floor: Option<Version>,
+    pub(crate) loss_floor: Option<Version>,
     /// The lasting problems, by their subjects.
-    pub(super) warnings: BTreeMap<String, String>,
+    pub(crate) warnings: BTreeMap<String, String>,
     /// True if the primary is known to heed the objects `verdict` and `following`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(in crate::jobs) has_succession: bool,
+    pub(crate) has_succession: bool,
     /// A copy of the configuration's fence. Rows from below format level 27 lack it.
     #[serde(rename = "restore", default, skip_serializing_if = "Option::is_none")]
-    pub(super) fence: Option<Box<Fence>>,
+    pub(crate) fence: Option<Box<Fence>>,
     /// A copy of the configuration's record of the promotion. Those rows lack it too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) origin: Option<Box<Origin>>,
+    pub(crate) origin: Option<Box<Origin>>,
 }
 
 impl StandbyJob {
@@ -142,19 +148,19 @@ impl StandbyJob {
     }
 
     /// Returns the timeline that continues the standby's state, if any, and that state's version.
-    pub(in crate::jobs) fn position(self) -> Option<(Option<String>, Version)> {
+    pub(crate) fn position(self) -> Option<(Option<String>, Version)> {
         Some((self.log.map(|it| it.timeline), self.state?.point.version))
     }
 
     /// Notes that a primary has had a version at a time. Its versions may have advanced with the clock since.
-    pub(super) fn note(&mut self, point: Point) {
+    pub(crate) fn note(&mut self, point: Point) {
         if point.version > self.furthest.version {
             self.furthest = point;
         }
     }
 
     /// Records that a successor has become the primary.
-    pub(super) fn succeed(&mut self, successor: Successor) {
+    pub(crate) fn succeed(&mut self, successor: Successor) {
         self.note(successor.start);
 
         // A value that the successor has chosen for itself is no change of the primary's.
@@ -166,7 +172,7 @@ impl StandbyJob {
     }
 
     /// Returns the parameters in which this cluster differs from its primary.
-    pub(in crate::jobs) fn own_parameters(&self, config: &Config) -> BTreeMap<String, u64> {
+    pub(crate) fn own_parameters(&self, config: &Config) -> BTreeMap<String, u64> {
         let mut own = chosen_parameters(&config.parameters);
         own.retain(|name, value| {
             self.parameters.as_ref().and_then(|it| it.get(name)) != Some(value)
@@ -175,34 +181,34 @@ impl StandbyJob {
     }
 
     /// Records that the keys have reached a state.
-    pub(super) fn reach(&mut self, state: PrimaryState, log: LogPosition) {
+    pub(crate) fn reach(&mut self, state: PrimaryState, log: LogPosition) {
         (self.state, self.log, self.phase) = (Some(state), Some(log), Phase::Following);
     }
 
     /// The subject of the warning that the standby cannot announce itself in the bucket.
-    pub(super) const ATTACHED: &str = "attached";
+    pub(crate) const ATTACHED: &str = "attached";
 
     /// The subject of the warning that another cluster than the primary writes the backup.
-    pub(super) const STRANGER: &str = "stranger";
+    pub(crate) const STRANGER: &str = "stranger";
 
     /// The subjects of the warnings that a forced promotion has not written its claim, and has not read everything.
-    pub(super) const UNCLAIMED: &str = "unclaimed";
-    pub(super) const UNREAD: &str = "unread";
+    pub(crate) const UNCLAIMED: &str = "unclaimed";
+    pub(crate) const UNREAD: &str = "unread";
 
     /// Returns the warnings of the promotion that has ended this job.
-    pub(in crate::jobs) fn promotion_warnings(mut self) -> Vec<String> {
+    pub(crate) fn promotion_warnings(mut self) -> Vec<String> {
         let subjects = [StandbyJob::UNCLAIMED, StandbyJob::UNREAD];
         subjects.into_iter().filter_map(|it| self.warnings.remove(it)).collect()
     }
 
     /// Returns the warning that the primary will not notice the standby of this restore, if there is one.
-    pub(in crate::jobs) fn unnoticed(rows: &Rows, restore: &Restore) -> Option<String> {
+    pub(crate) fn unnoticed(rows: &Rows, restore: &Restore) -> Option<String> {
         let mut job = rows.record::<StandbyJob>(JobKind::Standby)?.job;
         job.warnings.remove(StandbyJob::ATTACHED).filter(|_| job.id == restore.id)
     }
 
     /// Sets or removes the warning about a subject.
-    pub(super) fn warn(&mut self, subject: &str, warning: Option<String>) {
+    pub(crate) fn warn(&mut self, subject: &str, warning: Option<String>) {
         self.warnings.remove(subject);
         self.warnings.extend(warning.map(|it| (subject.to_owned(), it)));
     }
@@ -240,11 +246,7 @@ impl Job for StandbyJob {
 impl Undoing for StandbyJob {}
 
 /// Returns the state of a standby, or `None` if the cluster is none.
-pub(in crate::jobs) fn status(
-    rows: &Rows,
-    backups: &Backups,
-    now_ms: u64,
-) -> Option<StandbyStatus> {
+pub(crate) fn status(rows: &Rows, backups: &Backups, now_ms: u64) -> Option<StandbyStatus> {
     let Some(Fence::Standby { restore, standby }) = &backups.fence else { return None };
     let stored = rows.record::<StandbyJob>(JobKind::Standby).filter(|it| it.job.id == restore.id);
     let Record { job, gateway, error, .. } =
@@ -284,4 +286,29 @@ pub(in crate::jobs) fn status(
         error,
         warnings: job.warnings.into_values().collect(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use plinth_system_config::decode_stored;
+
+    use super::*;
+
+    #[test]
+    fn readers_find_the_primary_in_the_row_of_the_job() {
+        assert_eq!(view::job_key(), JobKind::Standby.key());
+
+        let stored =
+            include_bytes!("../../../libs/system-config/tests/golden/config-level-22.json");
+        let config: Config = decode_stored(stored).unwrap();
+        let mut record = Record::new(StandbyJob::pending(JobKind::Standby, &config, None).unwrap());
+        let shown = |record: &Record<StandbyJob>| {
+            view::shown_cluster(&serde_json::to_vec(record).unwrap().into())
+        };
+        assert_eq!(shown(&record), None);
+
+        let (cluster, point) = (ClusterId(7), Point::default());
+        record.job.state = Some(PrimaryState { cluster, point, unchanged_since: Version::ZERO });
+        assert_eq!(shown(&record), Some(cluster));
+    }
 }

@@ -21,15 +21,15 @@ mod rules;
 use std::collections::BTreeMap;
 
 use futures::future::try_join;
+use plinth_backup::{Error, Store};
 use plinth_system_config::Parameters;
 use plinth_system_config::backup::{Point, Tenure};
 use plinth_types::{Value, Version};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::faults;
+
 pub(crate) use self::rules::{Action, Event, State, Verdict, decide};
-use crate::envelope::{self, OpenError};
-use crate::{Error, Store, faults};
 
 const SUCCESSOR: &str = "successor";
 const END: &str = "end";
@@ -112,7 +112,7 @@ impl Flag {
     }
 
     pub(crate) async fn raise(self, store: &Store, tenure: &Tenure) -> Result<(), Error> {
-        settle(store, &self.name(tenure), &()).await
+        store.settle(&self.name(tenure), &()).await
     }
 
     pub(crate) async fn lower(self, store: &Store, tenure: &Tenure) -> Result<(), Error> {
@@ -125,7 +125,7 @@ impl Flag {
 }
 
 pub(crate) async fn successor(store: &Store, tenure: &Tenure) -> Result<Option<Successor>, Error> {
-    load(store, &name(tenure, SUCCESSOR)).await
+    store.load_settled(&name(tenure, SUCCESSOR)).await
 }
 
 /// Proposes a successor, and returns the one that the tenure has.
@@ -134,20 +134,20 @@ pub(crate) async fn propose_successor(
     tenure: &Tenure,
     own: &Successor,
 ) -> Result<Successor, Error> {
-    settle(store, &name(tenure, SUCCESSOR), own).await
+    store.settle(&name(tenure, SUCCESSOR), own).await
 }
 
 pub(crate) async fn end(store: &Store, tenure: &Tenure) -> Result<Option<End>, Error> {
-    load(store, &name(tenure, END)).await
+    store.load_settled(&name(tenure, END)).await
 }
 
 /// Proposes an end, and returns the one that the tenure has.
 pub(crate) async fn propose_end(store: &Store, tenure: &Tenure, end: &End) -> Result<End, Error> {
-    settle(store, &name(tenure, END), end).await
+    store.settle(&name(tenure, END), end).await
 }
 
 pub(crate) async fn changed_keys(store: &Store, tenure: &Tenure) -> Result<Option<Value>, Error> {
-    load(store, &name(&base(tenure), CHANGED)).await
+    store.load_settled(&name(&base(tenure), CHANGED)).await
 }
 
 /// Stores a tenure's summary of changed keys, unless it has one.
@@ -156,11 +156,11 @@ pub(crate) async fn leave_changed_keys(
     tenure: &Tenure,
     summary: &Value,
 ) -> Result<(), Error> {
-    settle(store, &name(&base(tenure), CHANGED), summary).await.map(drop)
+    store.settle(&name(&base(tenure), CHANGED), summary).await.map(drop)
 }
 
 pub(crate) async fn verdict(store: &Store, claim: &Tenure) -> Result<Option<Verdict>, Error> {
-    load(store, &name(claim, VERDICT)).await
+    store.load_settled(&name(claim, VERDICT)).await
 }
 
 /// Proposes a verdict on a planned claim, and returns the one that it has.
@@ -169,7 +169,7 @@ pub(crate) async fn propose_verdict(
     claim: &Tenure,
     verdict: Verdict,
 ) -> Result<Verdict, Error> {
-    settle(store, &name(claim, VERDICT), &verdict).await
+    store.settle(&name(claim, VERDICT), &verdict).await
 }
 
 /// Returns all successors after `first`, in order.
@@ -280,45 +280,16 @@ pub(crate) async fn force(
     }
 }
 
-/// Creates an object unless it exists, and returns its content in either case.
-async fn settle<T: Serialize + DeserializeOwned>(
-    store: &Store,
-    name: &str,
-    content: &T,
-) -> Result<T, Error> {
-    if let Some(existing) = load(store, name).await? {
-        return Ok(existing);
-    }
-
-    let salt = store.runtime.random_u128().to_be_bytes();
-    let sealed = (serde_json::to_vec(content).ok())
-        .and_then(|json| envelope::seal(name, &json, store.key.as_ref(), salt))
-        .ok_or_else(|| Error::Refused(format!("cannot encode {name}")))?;
-    store.bucket.create(name.to_owned(), sealed).await?;
-
-    let created = load(store, name).await?;
-    created.ok_or_else(|| Error::Unavailable(format!("{name} was written, but cannot be read yet")))
-}
-
-async fn load<T: DeserializeOwned>(store: &Store, name: &str) -> Result<Option<T>, Error> {
-    let Some(sealed) = store.bucket.get(name.to_owned()).await? else { return Ok(None) };
-    let content = envelope::open(name, &sealed, store.key.as_ref())
-        .and_then(|json| serde_json::from_slice(&json).map_err(|_| OpenError::Malformed));
-
-    let url = store.location.url.trim_end_matches('/');
-    content.map(Some).map_err(|error| Error::Settings(format!("cannot read {url}/{name}: {error}")))
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use plinth_backup::{Destinations, MemoryBucket};
     use plinth_runtime::Runtime;
     use plinth_system_config::backup::Location;
     use plinth_types::ClusterId;
 
     use super::*;
-    use crate::{Destinations, MemoryBucket};
 
     fn claim(name: &str, is_forced: bool) -> Successor {
         let tenure = Tenure { cluster: ClusterId(1), name: name.to_owned() };

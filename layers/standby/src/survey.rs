@@ -2,29 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use plinth_backup::format::{Object, Segment};
+use plinth_backup::jobs::Config;
+use plinth_backup::{Among, At, Error, Store, Timeline, newest_of, original_config, plan_among};
 use plinth_system_config::backup::Tenure;
 use plinth_types::Key;
 
-use super::holder::Holder;
-use super::settings;
-use super::state::{Phase, Reload, StandbyJob};
-use crate::catalog::{self, Timeline};
-use crate::format::{Object, Segment};
-use crate::jobs::claim::Config;
-use crate::plan::{Among, plan_among};
+use crate::holder::Holder;
+use crate::state::{Phase, Reload, StandbyJob};
 use crate::succession::{Flag, Verdict, base};
-use crate::{At, Error, Store, original_config, succession, users};
+use crate::{settings, succession};
 
 /// Remembers what the last survey has found.
 #[derive(Default)]
-pub(super) struct Surveyor {
+pub(crate) struct Surveyor {
     /// The number of each timeline's last segment.
     heads: BTreeMap<String, u64>,
 }
 
 impl Surveyor {
     /// Returns true if the job has entered another phase.
-    pub(super) async fn run(&mut self, holder: &Holder<'_>, store: &Store) -> Result<bool, Error> {
+    pub(crate) async fn run(&mut self, holder: &Holder<'_>, store: &Store) -> Result<bool, Error> {
         let timelines = look(holder, store).await?;
         attach(holder, store).await;
 
@@ -94,7 +92,7 @@ impl Surveyor {
 }
 
 /// Tells the primary that it has a standby. A standby that may only read the bucket still follows it.
-pub(super) async fn attach(holder: &Holder<'_>, store: &Store) {
+pub(crate) async fn attach(holder: &Holder<'_>, store: &Store) {
     let warning = match Flag::Attached.raise(store, &holder.claim.job().await.primary).await {
         Ok(()) => None,
         Err(error) if error.needs_operator() => Some(format!(
@@ -132,7 +130,7 @@ fn is_candidate(primary: &Tenure, timeline: &Timeline) -> bool {
 
 /// Returns the primary's configuration if the bucket has a newer one than the standby has taken. That may be in a timeline
 /// whose first snapshot is not complete, or in a notice of a primary whose backup is off.
-pub(super) async fn newest_config(
+pub(crate) async fn newest_config(
     holder: &Holder<'_>,
     store: &Store,
     timelines: &[Timeline],
@@ -146,7 +144,7 @@ pub(super) async fn newest_config(
     // The last notice of a primary that was rolled back may be from before that.
     let last = current.into_iter().max_by_key(version);
     let is_rolled_back = passed.iter().map(version).max() > Some(last.as_ref().and_then(version));
-    let config = users::newest_of(store, job.primary.cluster, last, !is_rolled_back).await?;
+    let config = newest_of(store, job.primary.cluster, last, !is_rolled_back).await?;
 
     // A successor that has not opened yet may have left configurations of an earlier tenure.
     Ok(config.filter(|it| it.tenure() == base(&job.primary) && Some(it.stamp()) > job.adopted))
@@ -163,7 +161,7 @@ async fn lacks_handover(holder: &Holder<'_>, primary: &Config) -> bool {
 }
 
 /// Follows the chain of successors, and returns the timelines. Notes the versions of both for a promotion.
-pub(super) async fn look(holder: &Holder<'_>, store: &Store) -> Result<Vec<Timeline>, Error> {
+pub(crate) async fn look(holder: &Holder<'_>, store: &Store) -> Result<Vec<Timeline>, Error> {
     let own = holder.standby.promotion.as_ref().map(|it| &it.name);
     let primary = holder.claim.job().await.primary;
     for next in succession::chain(store, &primary).await? {
@@ -185,7 +183,7 @@ pub(super) async fn look(holder: &Holder<'_>, store: &Store) -> Result<Vec<Timel
     }
 
     // Clients may have seen the versions of any cluster here, such as one that was restored in the primary's place.
-    let timelines = catalog::timelines(store).await?;
+    let timelines = plinth_backup::timelines(store).await?;
     let ends = timelines.iter().filter_map(Timeline::end);
     let furthest = ends.max_by_key(|end| end.version).unwrap_or_default();
     holder.claim.edit(|job| job.note(furthest)).await;

@@ -1,19 +1,17 @@
 //! Applies the next segments of the timeline that the standby follows.
 
 use futures::future::join_all;
+use plinth_backup::format::{Object, Segment};
+use plinth_backup::{Error, READERS, Store, decode_config};
 use plinth_system_config::backup::Point;
 
-use super::holder::Holder;
-use super::state::LogPosition;
-use super::{apply, settings};
-use crate::catalog::READERS;
-use crate::format::{Object, Segment};
-use crate::plan::decode_config;
-use crate::{Error, Store};
+use crate::holder::Holder;
+use crate::state::LogPosition;
+use crate::{apply, settings};
 
 /// Reads the end of a log.
 #[derive(Default)]
-pub(super) struct Tail {
+pub(crate) struct Tail {
     /// When the next segment was last found missing, unless one has been applied since.
     missed_ms: Option<u64>,
     /// True if the last segments were found without a wait.
@@ -21,12 +19,12 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    pub(super) const fn is_catching_up(&self) -> bool {
+    pub(crate) const fn is_catching_up(&self) -> bool {
         self.is_catching_up
     }
 
     /// Applies the segments that have appeared. Returns false if there is none.
-    pub(super) async fn advance(
+    pub(crate) async fn advance(
         &mut self,
         holder: &Holder<'_>,
         store: &Store,
@@ -36,7 +34,7 @@ impl Tail {
     }
 
     /// Returns the next few segments.
-    pub(super) async fn fetch(
+    pub(crate) async fn fetch(
         &mut self,
         holder: &Holder<'_>,
         store: &Store,
@@ -62,7 +60,7 @@ impl Tail {
     }
 
     /// Applies the result of [`Tail::fetch`]. Returns false if that is empty.
-    pub(super) async fn apply(
+    pub(crate) async fn apply(
         &mut self,
         holder: &Holder<'_>,
         store: &Store,

@@ -10,6 +10,7 @@ use plinth_api::backup::BackupStopped;
 use plinth_backup::Agent;
 use plinth_client::{Database, Topology};
 use plinth_service::{Context, Failure, SMALL_BODY};
+use plinth_standby::StandbyAgent;
 use plinth_telemetry::MetricError;
 use plinth_types::UserName;
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ use crate::cluster::{
     ClientCertificates, Coordinators, EventCache, ForemanContact, Observer, Readiness, RejoinProbe,
     ReleaseCache, ResourceRecorder, StallClock, TrafficHistory, export_diagnosis,
     follow_recorded_users, keep_requiring_credentials, report_findings, start_backups,
+    start_standby,
 };
 use crate::config::{Config, EtcdPort};
 use crate::core::UserLoad;
@@ -83,13 +85,14 @@ impl Gateway {
             Arc::clone(&recorder),
             &config,
         );
-        let long_reads = engine.long_reads().clone();
+        let backups = start_backups(&context, &restorer, &config, engine.long_reads().clone())?;
         let imports = Imports::new(database.clone());
         let tokens = Arc::clone(&gatekeeper);
         let observer = Arc::new(Observer {
             context: context.clone(),
             coordinators: Coordinators::new(context.peers().clone(), config.coordinators.clone()),
-            backups: start_backups(&context, &restorer, &config, role_check.clone(), long_reads)?,
+            standby: start_standby(&context, &backups, role_check.clone())?,
+            backups,
             readiness: Readiness::start(context.clone(), database, restorer, role_check),
             issuers: Box::new(move || tokens.signed_tokens().problems()),
             openness,
@@ -166,6 +169,10 @@ impl Gateway {
 
     pub(crate) fn backups(&self) -> &Agent {
         &self.0.observer.backups
+    }
+
+    pub(crate) fn standby(&self) -> &StandbyAgent {
+        &self.0.observer.standby
     }
 
     pub(crate) fn readiness(&self) -> &Readiness {

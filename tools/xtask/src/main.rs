@@ -63,7 +63,9 @@ const ALL_LIBRARIES: &[&str] = &[
     "plinth-jwt",
     "plinth-tls",
     "plinth-os",
+    "plinth-data",
     "plinth-backup",
+    "plinth-standby",
     "plinth-etcd",
     "plinth-etcd-snapshot",
 ];
@@ -101,6 +103,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-service",
             "plinth-telemetry",
         ],
+        "plinth-data" => &["plinth-types", "plinth-api", "plinth-client"],
         "plinth-backup" => &[
             "plinth-types",
             "plinth-system-config",
@@ -110,6 +113,17 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-telemetry",
             "plinth-tls",
             "plinth-client",
+            "plinth-data",
+        ],
+        "plinth-standby" => &[
+            "plinth-types",
+            "plinth-system-config",
+            "plinth-api",
+            "plinth-runtime",
+            "plinth-service",
+            "plinth-client",
+            "plinth-data",
+            "plinth-backup",
         ],
         "plinth-trace-store" => &[
             "plinth-types",

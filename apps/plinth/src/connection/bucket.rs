@@ -11,11 +11,12 @@ use anyhow::{Context as _, ensure};
 use plinth_api::backup::RestorePlan;
 use plinth_backup::{
     At, Destinations, Error, RealDestinations, Store, format_point, original_config, plan,
-    plan_standby, restored_config,
+    restored_config,
 };
 use plinth_foreman::preparation;
 use plinth_node::cluster_file::{ClusterFile, FromBackup};
 use plinth_runtime::Runtime;
+use plinth_standby::plan_standby;
 use plinth_system_config::backup::{Fence, Location, Standby};
 use plinth_system_config::{Parameters, WORKERS_PER_NODE};
 use plinth_types::{Key, Version};

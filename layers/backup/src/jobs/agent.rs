@@ -2,35 +2,36 @@
 
 mod restore;
 mod settings;
-mod standby;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
 use plinth_api::space::HistoryHolder;
 use plinth_client::{ClientError, Database};
+use plinth_data::LongReads;
+use plinth_runtime::Scope;
 use plinth_service::Context;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Fence, Location};
-use plinth_telemetry::{Counter, MetricError};
+use plinth_telemetry::{CounterVec, MetricError};
 use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 pub use self::settings::Readers;
 use super::backup::Backup;
-use super::claim::{Job, JobKind, Record};
+use super::claim::{Claim, Job, JobKind, Record};
 use super::env::{Env, Limits, Order, OrderChange, WITHIN};
 use super::flush::flush;
 use super::holds::{FullHold, HoldReporter, HoldSummary};
-use super::long_reads::LongReads;
-use super::restore::standby::{StandbyJob, resume};
 use super::restore::{Restoring, sweep};
 use super::rows::Rows;
 use super::stored_marks;
-use super::supervisor::{hurry_switches, poll, supervise};
+use super::supervisor::{poll, supervise};
 use super::verification::Verify;
-use super::{notices, primary, verification, writer};
+use super::writer::WriterHook;
+use super::{notices, verification, writer};
 use crate::{At, Destinations, Error, Verification};
 
 /// How long a stop waits for the last commits to be uploaded.
@@ -42,6 +43,7 @@ pub struct Agent {
     rows: watch::Receiver<Option<Rows>>,
     wake: Arc<Notify>,
     holds: watch::Receiver<HoldSummary>,
+    failures: CounterVec,
 }
 
 impl Agent {
@@ -57,6 +59,7 @@ impl Agent {
         limits: Limits,
         order: OrderChange,
         long_reads: LongReads,
+        hook: WriterHook,
     ) -> Result<Agent, MetricError> {
         let (scope, metrics) = (context.scope(), context.metrics());
         let failures = metrics.counter_vec(
@@ -82,29 +85,62 @@ impl Agent {
         drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
         drop(scope.spawn("removing the rows of restores", sweep(Arc::clone(&env), rows.clone())));
         drop(scope.spawn("storing time marks", stored_marks::keep(Arc::clone(&env), rows.clone())));
-        drop(scope.spawn("hurrying switches", hurry_switches(Arc::clone(&env), Arc::clone(&wake))));
-        drop(scope.spawn("watching former backups", primary::watch_former(Arc::clone(&env))));
-        drop(scope.spawn("resuming a standby", resume(Arc::clone(&env))));
-        for kind in [
-            JobKind::Continuous,
-            JobKind::Create,
-            JobKind::Verify,
-            JobKind::Restore,
-            JobKind::DryRun,
-            JobKind::Standby,
-        ] {
-            let failures = failures.with_label_values(&[kind.name()]);
-            let jobs = run_jobs(Arc::clone(&env), kind, rows.clone(), failures);
-            drop(scope.spawn("running backup jobs", jobs));
+
+        let (sender, holds) = watch::channel(HoldSummary::default());
+        let agent = Agent { env: Arc::clone(&env), rows: rows.clone(), wake, holds, failures };
+        for kind in [JobKind::Continuous, JobKind::Create] {
+            agent.supervise::<Backup>(scope, kind, move |env, claim| {
+                Box::pin(writer::run(env, claim, hook))
+            });
+        }
+        agent.supervise::<Verify>(scope, JobKind::Verify, |env, claim| {
+            Box::pin(verification::run(env, claim))
+        });
+        for kind in [JobKind::Restore, JobKind::DryRun] {
+            agent.supervise::<Restoring>(scope, kind, |env, claim| {
+                Box::pin(super::restore::run(env, claim))
+            });
         }
         drop(scope.spawn("sending users to backups", notices::run(Arc::clone(&env), rows.clone())));
 
-        let (sender, holds) = watch::channel(HoldSummary::default());
         let gateway = context.service().clone();
-        let reporter =
-            HoldReporter::new(Arc::clone(&env), context.peers().clone(), gateway, sender);
-        drop(scope.spawn("holding history", reporter.run(long_reads, rows.clone())));
-        Ok(Agent { env, rows, wake, holds })
+        let reporter = HoldReporter::new(env, context.peers().clone(), gateway, sender);
+        drop(scope.spawn("holding history", reporter.run(long_reads, rows)));
+        Ok(agent)
+    }
+
+    /// Takes the job of a kind whenever no other gateway runs it, until `scope` ends. `work`
+    /// returns when the job is done, and is called again after a failure.
+    pub fn supervise<J: Job>(
+        &self,
+        scope: &Scope,
+        kind: JobKind,
+        work: impl for<'a> Fn(&'a Env, &'a Claim<'a, J>) -> BoxFuture<'a, Result<(), Error>>
+        + Send
+        + Sync
+        + 'static,
+    ) {
+        let failures = self.failures.with_label_values(&[kind.name()]);
+        let env = Arc::clone(&self.env);
+        let jobs = supervise::<J>(env, kind, self.rows.clone(), failures, Box::new(work));
+        drop(scope.spawn("running backup jobs", jobs));
+    }
+
+    /// Returns the parts of the gateway that its jobs use.
+    #[must_use]
+    pub const fn env(&self) -> &Arc<Env> {
+        &self.env
+    }
+
+    /// Returns the jobs' rows as they were read last, or none before the first read. Never waits.
+    #[must_use]
+    pub fn last_rows(&self) -> Rows {
+        self.rows.borrow().clone().unwrap_or_default()
+    }
+
+    /// Makes the gateway look for jobs now, instead of at its next poll.
+    pub fn wake(&self) {
+        self.wake.notify_one();
     }
 
     /// Returns the storage that is closest to giving up held history, as of the last report. Never waits.
@@ -136,14 +172,21 @@ impl Agent {
     }
 
     /// Returns the configuration of backups, unless the cluster cannot run any job.
-    fn backups(&self) -> Result<Backups, Error> {
+    ///
+    /// # Errors
+    /// The cluster is a standby, is being restored or imported as a whole, or is unavailable.
+    pub fn backups(&self) -> Result<Backups, Error> {
         let topology = self.env.topology()?;
         let backups = topology.backups();
         backups.check_no_whole_fence().map_err(|error| refused(&error))?;
         Ok(backups.clone())
     }
 
-    async fn order(&self, change: BackupChange) -> Result<(), Error> {
+    /// Changes the configuration of backups for an administrator.
+    ///
+    /// # Errors
+    /// The coordinators refuse the change, or are unavailable.
+    pub async fn order(&self, change: BackupChange) -> Result<(), Error> {
         let result = (self.env.order)(Order::Backup(change)).await;
         self.wake.notify_one();
         Ok(result.map_err(ClientError::Refused)?)
@@ -277,41 +320,9 @@ impl Agent {
     }
 }
 
-async fn run_jobs(
-    env: Arc<Env>,
-    kind: JobKind,
-    rows: watch::Receiver<Option<Rows>>,
-    failures: Counter,
-) {
-    match kind {
-        JobKind::Continuous | JobKind::Create => {
-            supervise::<Backup>(env, kind, rows, failures, |env, claim| {
-                Box::pin(writer::run(env, claim))
-            })
-            .await;
-        }
-        JobKind::Verify => {
-            supervise::<Verify>(env, kind, rows, failures, |env, claim| {
-                Box::pin(verification::run(env, claim))
-            })
-            .await;
-        }
-        JobKind::Restore | JobKind::DryRun => {
-            supervise::<Restoring>(env, kind, rows, failures, |env, claim| {
-                Box::pin(super::restore::run(env, claim))
-            })
-            .await;
-        }
-        JobKind::Standby => {
-            supervise::<StandbyJob>(env, kind, rows, failures, |env, claim| {
-                Box::pin(super::restore::standby::run(env, claim))
-            })
-            .await;
-        }
-    }
-}
-
-fn refused(error: &BackupError) -> Error {
+/// Returns the error of a request that the configuration does not allow.
+#[must_use]
+pub fn refused(error: &BackupError) -> Error {
     ClientError::Refused(Box::new(backup::refused(error))).into()
 }
 

@@ -20,15 +20,16 @@ pub(super) enum Mode {
 /// The relation of a restored cluster to the primary in the bucket that it was restored from.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Original {
+pub enum Original {
     /// The cluster has succeeded that primary, or no standby has ever followed it.
     Settled,
     /// The standbys still follow this primary, which may accept writes.
     Rival(Tenure),
 }
 
+/// The job that writes a continuous or a one-off backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Backup {
+pub struct Backup {
     pub(super) mode: Mode,
     pub(super) location: Location,
     /// When the first gateway took the job, or the last restorable point of an interrupted timeline.
@@ -41,10 +42,10 @@ pub(super) struct Backup {
     pub(super) uptime: Uptime,
     /// The relation of a restored cluster to the one that wrote its backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) original: Option<Original>,
+    pub original: Option<Original>,
     /// True if a standby is attached, but none follows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_standby_silent: bool,
+    pub is_standby_silent: bool,
 }
 
 impl Backup {
@@ -75,7 +76,8 @@ impl Backup {
         self.timeline.as_ref().filter(|_| is_wanted).map(|timeline| timeline.to)
     }
 
-    pub(super) fn is_configured(&self, backups: &Backups) -> bool {
+    /// Returns false if this is a continuous backup whose settings have changed since.
+    pub fn is_configured(&self, backups: &Backups) -> bool {
         let Mode::Continuous { since, retention_ms } = self.mode else { return true };
         let settings = backups.continuous.as_ref();
         settings.is_some_and(|it| {

@@ -23,7 +23,8 @@ use crate::Error;
 /// The holder updates its row at least this often, which shows that it is alive.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
-pub(super) type Config = SystemConfig<ServiceRef>;
+/// The configuration by which jobs decide.
+pub type Config = SystemConfig<ServiceRef>;
 
 /// The kinds of job. One of each can run at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +39,7 @@ pub enum JobKind {
     Restore,
     /// The count of keys for a restore's dry run.
     DryRun,
-    /// A standby's copying of its primary.
+    /// A standby's copying of its primary, which the layer above runs.
     Standby,
 }
 
@@ -59,13 +60,14 @@ impl JobKind {
         matches!(self, JobKind::Continuous | JobKind::Standby)
     }
 
-    pub(super) fn key(self) -> Key {
+    /// Returns the key of the job's row.
+    pub fn key(self) -> Key {
         Key::from([BACKUP_KEYS, b"job/", self.name().as_bytes()].concat())
     }
 }
 
 /// The stored state of a job.
-pub(super) trait Job: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
+pub trait Job: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns the state to work from, or `None` if there is nothing to do.
     fn pending(kind: JobKind, config: &Config, stored: Option<Self>) -> Option<Self>;
 
@@ -84,18 +86,22 @@ pub(super) trait Job: Clone + Serialize + DeserializeOwned + Send + Sync + 'stat
 
 /// A job's row, in JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Record<J> {
+pub struct Record<J> {
     /// The process that runs the job. `None` lets any gateway take it at once.
     pub(super) holder: Option<u64>,
-    pub(super) gateway: Option<String>,
+    /// The name of the gateway that has run the job last.
+    pub gateway: Option<String>,
     /// Random, so that no two updates write the same value.
     pub(super) update: u64,
-    pub(super) error: Option<JobError>,
-    pub(super) job: J,
+    /// The failure of the last attempt, until the job makes progress.
+    pub error: Option<JobError>,
+    /// The job's own state.
+    pub job: J,
 }
 
 impl<J: Job> Record<J> {
-    pub(super) const fn new(job: J) -> Record<J> {
+    /// Returns the row of a job that nobody runs.
+    pub const fn new(job: J) -> Record<J> {
         Record { holder: None, gateway: None, update: 0, error: None, job }
     }
 
@@ -119,7 +125,7 @@ struct State<J> {
 }
 
 /// The right to advance a job, within one epoch.
-pub(super) struct Claim<'a, J> {
+pub struct Claim<'a, J> {
     env: &'a Env,
     key: Key,
     /// A manual recovery can lose commits that the holder has already read. So nothing that it has read is saved in a
@@ -143,27 +149,34 @@ impl<'a, J: Job> Claim<'a, J> {
         claim.save(|_| {}).await.map(|_| claim)
     }
 
-    pub(super) async fn job(&self) -> J {
+    /// Returns the job's state, including the changes that are not stored yet.
+    pub async fn job(&self) -> J {
         self.state.lock().await.record.job.clone()
     }
 
     /// Changes the state in memory. The next update stores it.
-    pub(super) async fn edit(&self, change: impl FnOnce(&mut J)) {
+    pub async fn edit(&self, change: impl FnOnce(&mut J)) {
         change(&mut self.state.lock().await.record.job);
     }
 
     /// Forgets the last failure.
-    pub(super) async fn clear_error(&self) {
+    pub async fn clear_error(&self) {
         self.state.lock().await.record.error = None;
     }
 
     /// Changes the state and stores it.
-    pub(super) async fn save(&self, change: impl FnOnce(&mut J)) -> Result<Version, Error> {
+    ///
+    /// # Errors
+    /// As [`Claim::commit`].
+    pub async fn save(&self, change: impl FnOnce(&mut J)) -> Result<Version, Error> {
         self.commit(Vec::new(), |record| change(&mut record.job)).await
     }
 
     /// Commits mutations together with a change of the row.
-    pub(super) async fn commit(
+    ///
+    /// # Errors
+    /// The claim is lost, or the cluster is unavailable.
+    pub async fn commit(
         &self,
         mutations: Vec<Mutation>,
         change: impl FnOnce(&mut Record<J>),

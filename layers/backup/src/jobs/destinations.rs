@@ -69,6 +69,14 @@ fn has_same_url(a: &Location, b: &Location) -> bool {
     a.url.trim_end_matches('/') == b.url.trim_end_matches('/')
 }
 
+/// Returns the settings of the continuous backup that is running, or that ran last.
+///
+/// # Errors
+/// The cluster is unavailable.
+pub async fn last_settings(env: &Env) -> Result<Option<Continuous>, Error> {
+    Ok(History::read(env).await?.last_settings().cloned())
+}
+
 impl History {
     pub(super) fn stored(rows: &Rows) -> History {
         History::decode(rows.get(&key()))

@@ -19,7 +19,7 @@ use super::clock::Clock;
 use crate::{Destinations, Error, Store};
 
 /// The time limit for one request to the cluster.
-pub(super) const WITHIN: Duration = Duration::from_secs(10);
+pub const WITHIN: Duration = Duration::from_secs(10);
 
 /// A change of the cluster's configuration that a job needs.
 #[derive(Clone, Debug)]
@@ -64,12 +64,17 @@ impl Default for Limits {
     }
 }
 
-pub(super) struct Env {
-    pub(super) runtime: Runtime,
-    pub(super) database: Database,
+/// The parts of a gateway that its jobs use.
+pub struct Env {
+    /// The clock and randomness.
+    pub runtime: Runtime,
+    /// A client that is served during a restore and on a standby.
+    pub database: Database,
     pub(super) destinations: Arc<dyn Destinations>,
-    pub(super) order: OrderChange,
-    pub(super) limits: Limits,
+    /// Changes the configuration.
+    pub order: OrderChange,
+    /// The sizes and intervals.
+    pub limits: Limits,
     /// The gateway's name.
     pub(super) gateway: String,
     /// Distinguishes this process from earlier ones of the same gateway.
@@ -83,30 +88,42 @@ pub(super) struct Env {
 pub(super) type Marks = OnceLock<(Instant, Mutex<Clock>)>;
 
 impl Env {
-    pub(super) fn topology(&self) -> Result<Arc<Topology>, Error> {
+    /// Returns the newest topology that the gateway has received.
+    ///
+    /// # Errors
+    /// It has none yet.
+    pub fn topology(&self) -> Result<Arc<Topology>, Error> {
         self.database.topology().ok_or(Error::Superseded)
     }
 
-    pub(super) async fn open(&self, location: &Location) -> Result<Store, Error> {
+    /// Opens a backup with this gateway's credentials.
+    ///
+    /// # Errors
+    /// As [`Store::open`].
+    pub async fn open(&self, location: &Location) -> Result<Store, Error> {
         Store::open(&self.runtime, &self.destinations, location).await
     }
 
     /// Changes the configuration of backups. The job is retried after any failure.
-    pub(super) async fn change(&self, change: BackupChange) -> Result<(), Error> {
+    ///
+    /// # Errors
+    /// The coordinators refuse it, or are unavailable.
+    pub async fn change(&self, change: BackupChange) -> Result<(), Error> {
         (self.order)(Order::Backup(change)).await.map_err(|problem| {
             Error::Unavailable(format!("cannot change the configuration: {}", problem.detail))
         })
     }
 
     /// Waits until this gateway's configuration satisfies a condition.
-    pub(super) async fn await_config(&self, holds: impl Fn(&SystemConfig<ServiceRef>) -> bool) {
+    pub async fn await_config(&self, holds: impl Fn(&SystemConfig<ServiceRef>) -> bool) {
         let mut layouts = self.database.layouts();
         let waiting =
             layouts.wait_for(|it| it.as_ref().is_some_and(|it| holds(&it.live.recorded.config)));
         drop(waiting.await);
     }
 
-    pub(super) fn random_id(&self) -> String {
+    /// Returns a name for a job or a promotion.
+    pub fn random_id(&self) -> String {
         format!("{:016x}", self.runtime.random_u64())
     }
 

@@ -32,7 +32,7 @@ pub(super) async fn requested(env: &Env, version: Version) -> Result<Version, Er
 
 /// Waits for at most `limit` until all earlier commits are restorable. `known` are the rows as they were read last, which
 /// give the newest restorable point if the cluster is unavailable.
-pub(super) async fn flush(
+pub async fn flush(
     env: &Env,
     settings: &Continuous,
     known: Option<Rows>,
@@ -67,7 +67,10 @@ pub(super) async fn flush(
 }
 
 /// Returns the timeline of the continuous backup, and the version that its uploads reach.
-pub(super) async fn reached(env: &Env) -> Result<Option<(String, Version)>, Error> {
+///
+/// # Errors
+/// The cluster is unavailable.
+pub async fn reached(env: &Env) -> Result<Option<(String, Version)>, Error> {
     let backup = Rows::read(env).await?.record::<Backup>(JobKind::Continuous);
     Ok(backup.and_then(|it| it.job.timeline).map(|it| (it.id, it.to)))
 }

@@ -17,6 +17,7 @@ use plinth_api::Target;
 use plinth_api::space::HistoryHolder;
 use plinth_api::storage::{HOLD, HoldRequest, HoldUsage};
 use plinth_client::Topology;
+use plinth_data::LongReads;
 use plinth_service::Peers;
 use plinth_types::{
     Epoch, HOLD_KEYS, Key, KeyRange, Mutation, ServiceKind, ServiceRef, Value, Version,
@@ -28,7 +29,6 @@ use tokio::time::{Instant, sleep};
 use super::backup::Backup;
 use super::claim::{Config, JobKind};
 use super::env::{Env, WITHIN};
-use super::long_reads::LongReads;
 use super::rows::{Rows, read_range};
 use crate::Error;
 

@@ -14,7 +14,6 @@
 //! | `leases` | finds the leases that have not ended |
 //! | `ttl` | grants leases with the time that the originals had left |
 //! | `direct`, `batches`, `mapping` | replay a whole backup into a new cluster, without staging |
-//! | `standby` | keeps replaying a backup until the cluster is promoted |
 
 mod batches;
 mod difference;
@@ -27,7 +26,6 @@ mod replace;
 mod snapshot;
 mod source;
 mod stage;
-pub(super) mod standby;
 mod state;
 mod sweep;
 mod ttl;
@@ -37,18 +35,24 @@ use std::time::Duration;
 
 use plinth_system_config::backup::{BackupChange, Fence, Restore, Target};
 use plinth_telemetry::{backup_span, record_error, step_span};
-use plinth_types::{BACKUP_KEYS, KeyRange, Mutation};
+use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation};
 use tokio::time::sleep;
 use tracing::Instrument as _;
 
+pub use self::batches::{keep_last_writes, write_reading_ahead};
+pub use self::mapping::exact as exact_mutation;
+pub use self::packed::{pack, unpack};
 use self::snapshot::Snapshot;
 use self::source::Source;
 pub(super) use self::state::{Phase, Restoring};
 pub(super) use self::sweep::sweep;
-pub use self::undo::{IMPORT_KEY, clear_import_undo, import_undo};
-use super::claim::{Claim, Job as _, Record};
+pub use self::undo::{
+    IMPORT_KEY, Undoing, clear_import_undo, import_undo, marker_of_cluster, run as undo_restore,
+};
+use super::claim::{Claim, Job as _, JobKind, Record};
 use super::destinations::History;
 use super::env::{Env, WITHIN};
+use super::rows::Rows;
 use crate::{Error, restored_config};
 
 /// The time in which all gateways learn that the target is unavailable.
@@ -212,6 +216,19 @@ async fn abort_unstaged(
     };
     claim.commit(clears, finish).await?;
     end(env, &job.restore).await
+}
+
+/// Returns the mutations that remove an import and all jobs but the continuous backup, with their
+/// staged rows. None of them may continue once other keys have replaced the cluster's.
+#[must_use]
+pub fn abandon_jobs(rows: &Rows) -> Vec<Mutation> {
+    let import = KeyRange::of_prefix(&Key::from_static(IMPORT_KEY));
+    let mut mutations = vec![Mutation::ClearRange(import)];
+    for kind in [JobKind::Create, JobKind::Verify, JobKind::Restore, JobKind::DryRun] {
+        mutations.extend(rows.record::<Restoring>(kind).map(|record| stage::clear(&record.job)));
+        mutations.push(Mutation::Clear { key: kind.key() });
+    }
+    mutations
 }
 
 /// Refuses a target that has keys, unless they are to be overwritten.

@@ -10,10 +10,14 @@ use crate::Error;
 
 /// The rows of all jobs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rows(BTreeMap<Key, Value>);
+pub struct Rows(BTreeMap<Key, Value>);
 
 impl Rows {
-    pub(super) async fn read(env: &Env) -> Result<Rows, Error> {
+    /// Reads the rows at the latest version.
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    pub async fn read(env: &Env) -> Result<Rows, Error> {
         Rows::read_at(env, env.mark().await?.version).await
     }
 
@@ -30,7 +34,8 @@ impl Rows {
         self.0.get(key)
     }
 
-    pub(super) fn record<J: Job>(&self, kind: JobKind) -> Option<Record<J>> {
+    /// Returns the row of one job, unless it is absent or from a newer release.
+    pub fn record<J: Job>(&self, kind: JobKind) -> Option<Record<J>> {
         self.0.get(&kind.key()).and_then(Record::decode)
     }
 }

@@ -25,7 +25,8 @@ const TAKEOVER: Duration = Duration::from_secs(3);
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
 /// Works until a job is done.
-type Work<J> = for<'a> fn(&'a Env, &'a Claim<'a, J>) -> BoxFuture<'a, Result<(), Error>>;
+type Work<J> =
+    dyn for<'a> Fn(&'a Env, &'a Claim<'a, J>) -> BoxFuture<'a, Result<(), Error>> + Send + Sync;
 
 /// Publishes the rows every second, and whenever `wake` is notified.
 pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake: Arc<Notify>) {
@@ -61,27 +62,13 @@ pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake:
     }
 }
 
-/// Ends the wait for the next poll at each step of a switch between clusters, since clients wait for those.
-pub(super) async fn hurry_switches(env: Arc<Env>, wake: Arc<Notify>) {
-    let (mut layouts, mut seen) = (env.database.layouts(), None);
-    while layouts.changed().await.is_ok() {
-        let step = layouts
-            .borrow_and_update()
-            .as_ref()
-            .and_then(|it| it.backups().standby().map(|standby| (it.epoch(), standby.clone())));
-        if std::mem::replace(&mut seen, step) != seen {
-            wake.notify_one();
-        }
-    }
-}
-
 /// Runs the jobs of one kind whenever no other gateway does.
 pub(super) async fn supervise<J: Job>(
     env: Arc<Env>,
     kind: JobKind,
     mut rows: watch::Receiver<Option<Rows>>,
     failures: Counter,
-    work: Work<J>,
+    work: Box<Work<J>>,
 ) {
     let (mut seen, mut since, mut pause) = (None, Instant::now(), Duration::ZERO);
     while rows.changed().await.is_ok() {
@@ -117,7 +104,7 @@ pub(super) async fn supervise<J: Job>(
             continue;
         };
         let started = Instant::now();
-        if let Some(error) = run(&env, &claim, work).await {
+        if let Some(error) = run(&env, &claim, &*work).await {
             tracing::warn!(job = kind.name(), error, "an attempt at a backup job failed");
             failures.inc();
             pause = if started.elapsed() > LONGEST_PAUSE {
@@ -136,7 +123,7 @@ pub(super) async fn supervise<J: Job>(
 }
 
 /// Runs a job and releases it. Returns its failure, unless that is only an outage of the cluster or a takeover.
-async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>, work: Work<J>) -> Option<String> {
+async fn run<J: Job>(env: &Env, claim: &Claim<'_, J>, work: &Work<J>) -> Option<String> {
     // Both futures are dropped before the release, since either may hold the claim's lock.
     let result = tokio::select! {
         biased;

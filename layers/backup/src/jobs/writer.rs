@@ -7,17 +7,30 @@ mod snapshots;
 
 use std::convert::Infallible;
 
+use futures::future::BoxFuture;
 use plinth_api::backup::JobError;
 
 use super::backup::{Backup, Mode};
 use super::claim::Claim;
 use super::clock::SKEW_MS;
 use super::env::Env;
-use super::primary;
 use super::timeline::TimelineState;
 use crate::{Error, Store};
 
-pub(super) async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Error> {
+/// Runs the writer of the continuous backup, which is the last argument. The hook may delay it,
+/// work beside it under the same claim, or end it.
+pub type WriterHook = for<'a> fn(
+    &'a Env,
+    &'a Claim<'a, Backup>,
+    &'a Store,
+    BoxFuture<'a, Result<(), Error>>,
+) -> BoxFuture<'a, Result<(), Error>>;
+
+pub(super) async fn run(
+    env: &Env,
+    claim: &Claim<'_, Backup>,
+    hook: WriterHook,
+) -> Result<(), Error> {
     claim.edit(|job| job.started_ms = job.started_ms.or(Some(env.runtime.unix_ms()))).await;
     let job = claim.job().await;
     let store = env.open(&job.location).await?;
@@ -25,21 +38,13 @@ pub(super) async fn run(env: &Env, claim: &Claim<'_, Backup>) -> Result<(), Erro
         return write_timelines(env, claim, &store, &job).await;
     }
 
-    // A primary that has been replaced must not begin a timeline, or add to its last one.
-    let topology = env.topology()?;
-    if topology.backups().has_standby {
-        let result =
-            primary::demote_if_succeeded(env, &store, &topology.live.recorded.config).await;
-        result.or_else(|error| if error.needs_operator() { Ok(()) } else { Err(error) })?;
-    }
-    if !job.is_configured(env.topology()?.backups()) {
-        return Ok(());
-    }
-    tokio::select! {
-        biased;
-        result = write_timelines(env, claim, &store, &job) => result,
-        Err(error) = Box::pin(primary::watch(env, claim, &store)) => Err(error),
-    }
+    let writing = async {
+        if !job.is_configured(env.topology()?.backups()) {
+            return Ok(());
+        }
+        write_timelines(env, claim, &store, &job).await
+    };
+    hook(env, claim, &store, Box::pin(writing)).await
 }
 
 /// Writes a timeline, and a new one whenever it is interrupted.

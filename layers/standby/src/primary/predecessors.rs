@@ -5,18 +5,14 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use plinth_backup::jobs::{Backup, Claim, Config, Env, JobKind, Original, Rows, WITHIN};
+use plinth_backup::{Error, Store, Timeline, newest_of};
 use plinth_system_config::backup::{BackupChange, Point, Unfenced};
 use tokio::time::sleep;
 
 use super::{SLOW_INTERVALS, is_primary};
-use crate::catalog::{self, Timeline};
-use crate::jobs::backup::{Backup, Original};
-use crate::jobs::claim::{Claim, Config, JobKind};
-use crate::jobs::env::{Env, WITHIN};
-use crate::jobs::restore::standby::StandbyJob;
-use crate::jobs::rows::Rows;
+use crate::state::StandbyJob;
 use crate::succession::{self, Action, Event, Flag, State, Successor, decide};
-use crate::{Error, Store, users};
 
 /// A primary without a standby uploads once a minute while it is idle, so it counts as gone only after this silence.
 const IDLE_SILENCE: Duration = Duration::from_secs(150);
@@ -99,10 +95,10 @@ async fn find_original(
         Some(Original::Settled) => return Ok(Some(Original::Settled)),
         Some(Original::Rival(tenure)) => tenure,
         None => {
-            let timelines = catalog::timelines(store).await?;
+            let timelines = plinth_backup::timelines(store).await?;
             let restored = timelines.iter().find(|it| it.id == origin.timeline);
             let original = match restored.and_then(Timeline::cluster) {
-                Some(cluster) => users::newest_of(store, cluster, restored, false).await?,
+                Some(cluster) => newest_of(store, cluster, restored, false).await?,
                 None => None,
             };
             let Some(original) = original else { return Ok(Some(Original::Settled)) };
@@ -126,7 +122,7 @@ async fn find_original(
 
 /// Makes a restored cluster the successor of the primary at its backup's URL, if there is one. The standbys then follow it,
 /// and that primary steps down if it returns.
-pub(in crate::jobs) async fn replace_original(env: &Env, config: &Config) -> Result<(), Error> {
+pub(crate) async fn replace_original(env: &Env, config: &Config) -> Result<(), Error> {
     let Some(backup) = &config.backups.continuous else { return Ok(()) };
     let store = env.open(&backup.location).await?;
     let job = Rows::read(env).await?.record::<Backup>(JobKind::Continuous).map(|it| it.job);
@@ -142,7 +138,7 @@ pub(in crate::jobs) async fn replace_original(env: &Env, config: &Config) -> Res
     } else {
         IDLE_SILENCE
     };
-    let mut timelines = catalog::timelines(&store).await?;
+    let mut timelines = plinth_backup::timelines(&store).await?;
     timelines.retain(|it| it.cluster() != Some(config.cluster_id) && !it.is_once());
     let last_ms = timelines.iter().filter_map(Timeline::end).map(|end| end.unix_ms).max();
     let age = Duration::from_millis(env.runtime.unix_ms().saturating_sub(last_ms.unwrap_or(0)));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_backup::{Destinations, MemoryBucket, Store};
 use plinth_runtime::Runtime;
 use plinth_system_config::backup::{Location, Tenure};
 use plinth_types::ClusterId;
@@ -10,7 +11,6 @@ use tokio::time::sleep;
 
 use super::{RESPONSE_INTERVALS, Responder, cancel_old_claim};
 use crate::succession::{self, Action, Flag, State, Successor, Verdict};
-use crate::{Destinations, MemoryBucket, Store};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 

@@ -1,4 +1,5 @@
-//! Starts the gateway's part in backups, and turns their status into findings and metrics.
+//! Starts the gateway's part in backups and standbys, and turns the status of backups into
+//! findings and metrics.
 
 use std::sync::Arc;
 
@@ -6,9 +7,11 @@ use futures::FutureExt as _;
 use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
 use plinth_api::diagnosis::{Finding, FindingKind};
-use plinth_backup::{Agent, FullHold, LongReads, Order, OrderChange, format_time};
+use plinth_backup::{Agent, FullHold, Order, OrderChange, format_time};
 use plinth_client::{Database, Topology};
+use plinth_data::LongReads;
 use plinth_service::{Condition, Context};
+use plinth_standby::{StandbyAgent, guard_writer};
 use plinth_telemetry::MetricError;
 
 use super::coordinators::{CHANGE, Coordinators};
@@ -26,7 +29,6 @@ pub(crate) fn start_backups(
     context: &Context,
     database: &Database,
     config: &Config,
-    role_check: RoleCheck,
     long_reads: LongReads,
 ) -> Result<Arc<Agent>, MetricError> {
     let coordinators =
@@ -56,15 +58,9 @@ pub(crate) fn start_backups(
         config.backup,
         order,
         long_reads,
+        guard_writer,
     )?);
-    let checking = Arc::clone(&agent);
-    drop(context.scope().spawn("looking for a successor", async move {
-        checking.confirm_role().await;
-        role_check.finish();
-    }));
 
-    let help = "How far a standby is behind its primary, or -1 if the cluster is no standby";
-    let standby_behind = context.metrics().gauge("standby_behind_seconds", help)?;
     let help = "The age of the continuous backup's newest restorable point, or -1 if there is no such backup";
     let behind = context.metrics().gauge("backup_behind_seconds", help)?;
     // The context keeps the callback, so a strong reference would form a cycle.
@@ -72,8 +68,30 @@ pub(crate) fn start_backups(
     context.before_metrics(move || {
         let backup = weak.upgrade().and_then(|agent| agent.last_status()?.continuous);
         behind.set(backup.map_or(-1, |backup| (backup.behind_ms / 1_000) as i64));
+        std::future::ready(()).boxed()
+    });
+    Ok(agent)
+}
+
+/// Starts the layer above `backups`, which finishes `role_check` once the gateway may serve.
+pub(crate) fn start_standby(
+    context: &Context,
+    backups: &Arc<Agent>,
+    role_check: RoleCheck,
+) -> Result<Arc<StandbyAgent>, MetricError> {
+    let agent = Arc::new(StandbyAgent::start(context, Arc::clone(backups)));
+    let checking = Arc::clone(&agent);
+    drop(context.scope().spawn("looking for a successor", async move {
+        checking.confirm_role().await;
+        role_check.finish();
+    }));
+
+    let help = "How far a standby is behind its primary, or -1 if the cluster is no standby";
+    let behind = context.metrics().gauge("standby_behind_seconds", help)?;
+    let weak = Arc::downgrade(&agent);
+    context.before_metrics(move || {
         let standby = weak.upgrade().and_then(|agent| agent.last_standby_status());
-        standby_behind.set(standby.map_or(-1, |standby| (standby.behind_ms / 1_000) as i64));
+        behind.set(standby.map_or(-1, |standby| (standby.behind_ms / 1_000) as i64));
         std::future::ready(()).boxed()
     });
     Ok(agent)

@@ -37,7 +37,7 @@ mod version_digits;
 mod wording;
 
 pub(crate) use activity::{ActivityRequest, ClusterActivity, GatewayActivity};
-pub(crate) use backups::start_backups;
+pub(crate) use backups::{start_backups, start_standby};
 pub(crate) use client_certificates::ClientCertificates;
 pub(crate) use coordinators::{ASK, CHANGE, Coordinators};
 pub(crate) use credentials::keep_requiring_credentials;

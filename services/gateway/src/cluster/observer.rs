@@ -13,6 +13,7 @@ use plinth_api::space::ClusterSpace;
 use plinth_api::{ErrorCode, Nothing, Target, coordinator, director};
 use plinth_backup::Agent;
 use plinth_service::Context;
+use plinth_standby::StandbyAgent;
 use plinth_system_config::Stamp;
 use plinth_types::NodeId;
 
@@ -42,6 +43,7 @@ pub(crate) struct Observer {
     /// Returns the current problems with identity providers.
     pub(crate) issuers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) backups: Arc<Agent>,
+    pub(crate) standby: Arc<StandbyAgent>,
     pub(crate) openness: Openness,
     pub(crate) releases: ReleaseCache,
     pub(crate) stall: StallClock,
@@ -89,7 +91,7 @@ impl Observer {
         status.notices.extend(open);
         status.notices.extend(notice);
         status.notices.extend(version_digits::notice(self.readiness.probed_version()));
-        status.standby = self.backups.last_standby_status();
+        status.standby = self.standby.last_standby_status();
         status.releases = releases;
         status.nodes = figures;
         status
@@ -168,8 +170,7 @@ impl Observer {
         let mut backups = backups::findings(&backups, self.context.runtime().unix_ms());
         backups.extend(self.backups.full_hold().map(backups::hold_finding));
         backups.extend(self.readiness.topology().and_then(|it| backups::import_finding(&it)));
-        backups.extend(self.backups.last_role().iter().flat_map(standby::findings));
-        let standby = self.backups.last_standby_status();
+        backups.extend(self.standby.last_role().iter().flat_map(standby::findings));
         let mut seen = Observation {
             node: self.context.service().node.clone(),
             epoch: self.context.epoch(),

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use plinth_api::ErrorCode;
 use plinth_api::storage::OLDEST_VERSION;
-use plinth_backup::{LongReads, StandbyView, standby_view};
 use plinth_client::{
     Database, LatestChange, LeaseExpiry, Topology, Transaction, expire_leases, forget_outcomes,
 };
+use plinth_data::{LongReads, StandbyView, standby_view};
 use plinth_service::{Context, Failure};
 use plinth_system_config::Permission;
 use plinth_types::{KeyRange, Version};

@@ -66,7 +66,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     }
 
     let database = admission.database();
-    let revision = match server.gateway.backups().last_standby_status() {
+    let revision = match server.gateway.standby().last_standby_status() {
         Some(standby) => {
             status.errors.push("plinth: this cluster is a standby".to_owned());
             standby.point.unwrap_or_default().version

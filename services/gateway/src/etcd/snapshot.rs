@@ -134,7 +134,7 @@ fn http_failure(error: Error) -> Failure {
 /// Reads everything that the snapshot needs.
 async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<Prepared, Error> {
     // Clients would retry a standby's usual refusal without a word.
-    if job.gateway.backups().last_standby_status().is_some() {
+    if job.gateway.standby().last_standby_status().is_some() {
         let why = "plinth: this cluster is a standby; take the snapshot at the primary";
         return Err(Status::new(Code::FailedPrecondition, why).into());
     }

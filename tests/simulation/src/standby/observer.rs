@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use plinth_api::gateway::Page;
 use plinth_api::{Endpoint, Nothing};
-use plinth_backup::{StandbyView, standby_view};
 use plinth_client::Lease;
+use plinth_data::{StandbyView, standby_view};
 use plinth_types::Version;
 use tokio::time::sleep;
 

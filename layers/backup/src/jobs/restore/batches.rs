@@ -74,7 +74,7 @@ const fn restored_key(mutation: &Mutation) -> Option<&Key> {
 
 /// Sorts the restored rows of one commit by key, and keeps only the last of each key. The log repeats busy keys, and
 /// every service would pay for each repetition. No row moves past another kind of mutation, such as a range clear.
-pub(super) fn keep_last_writes(mutations: &mut Vec<Mutation>) {
+pub fn keep_last_writes(mutations: &mut Vec<Mutation>) {
     // The sort is stable, so a key's rows stay in the order of the log. It is linear for a page, which is sorted already.
     for rows in mutations.split_mut(|it| restored_key(it).is_none()) {
         rows.sort_by(|a, b| restored_key(a).cmp(&restored_key(b)));
@@ -94,7 +94,10 @@ pub(super) fn keep_last_writes(mutations: &mut Vec<Mutation>) {
 ///
 /// A failed read is reported after the write before it has ended. Dropping that write would leave a commit in doubt, and
 /// the job could then not record the failure in its row.
-pub(super) async fn write_reading_ahead<T, F: Future<Output = Result<(), Error>>>(
+///
+/// # Errors
+/// The first failure of a read or a write.
+pub async fn write_reading_ahead<T, F: Future<Output = Result<(), Error>>>(
     mut items: impl Stream<Item = Result<T, Error>> + Unpin,
     mut write: impl FnMut(T) -> F,
 ) -> Result<(), Error> {

@@ -3,11 +3,12 @@
 //!
 //! A new cluster is restored this way, because it has nothing to lose.
 
+use plinth_data::undo::Marker;
 use plinth_system_config::backup::Restore;
 
 use super::Restoring;
 use super::batches::{Batch, Batcher, write_reading_ahead};
-use super::undo::{self, Marker};
+use super::undo;
 use crate::jobs::claim::{Claim, Record};
 use crate::jobs::env::{Env, WITHIN};
 use crate::{Error, Replay, Step, Store, faults};
@@ -67,9 +68,10 @@ async fn undo_unfinished(
     restore: &Restore,
 ) -> Result<(), Error> {
     let version = env.database.read_version(WITHIN).await?;
-    let row = env.database.get_raw(&undo::marker_key(), version, WITHIN).await?;
+    let row = env.database.get_raw(&Marker::key(), version, WITHIN).await?;
     let row = faults::on_undo_marker(&env.runtime, row);
-    let Some(Marker { target, before, .. }) = Marker::in_backup(row, store, restore).await? else {
+    let Some(Marker { target, before, .. }) = undo::marker_in_backup(row, store, restore).await?
+    else {
         return Ok(());
     };
     let warning = format!(

@@ -6,7 +6,7 @@ use crate::Error;
 use crate::format::{Action, Entry};
 
 /// Returns the mutation that repeats an entry with its version and fields.
-pub(super) fn exact(Entry { key, version, action }: Entry) -> Mutation {
+pub fn exact(Entry { key, version, action }: Entry) -> Mutation {
     let changed = version.filter(|_| !key.is_system());
     match action {
         Action::Set(value) => Mutation::Restore { key, value: Some(value), changed },

@@ -17,7 +17,10 @@ use crate::jobs::env::{Env, WITHIN};
 const ROW_BYTES: usize = 32 << 10;
 
 /// Returns the mutations that store `items` below `prefix`.
-pub(super) fn pack<T: Serialize>(
+///
+/// # Errors
+/// An item cannot be encoded.
+pub fn pack<T: Serialize>(
     prefix: &Key,
     items: impl IntoIterator<Item = T>,
 ) -> Result<Vec<Mutation>, Error> {
@@ -33,7 +36,7 @@ pub(super) fn pack<T: Serialize>(
 }
 
 /// Returns the items below `prefix`, reading `rows` at a time. The list must not change meanwhile.
-pub(super) fn unpack<'a, T: DeserializeOwned + Send + 'a>(
+pub fn unpack<'a, T: DeserializeOwned + Send + 'a>(
     env: &'a Env,
     prefix: &Key,
     rows: usize,

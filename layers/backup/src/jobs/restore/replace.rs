@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use plinth_api::backup::{KeyCounts, TtlKeys};
 use plinth_client::{Lease, RawCommit, RowOptions};
+use plinth_data::undo::Marker;
 use plinth_types::{Key, KeyRange, Mutation, Version};
 
 use super::difference::{Change, Row, compare};
 use super::source::{Rows, Source};
 use super::stage::{self, Section};
-use super::undo::{self, Marker};
+use super::undo;
 use super::{Phase, Restoring, occupied, ttl};
 use crate::Error;
 use crate::jobs::claim::Claim;
@@ -135,7 +136,8 @@ fn nothing(counts: KeyCounts) -> Error {
 async fn check_complete(source: &mut Source<'_>, job: &Restoring) -> Result<(), Error> {
     let row = source.section(job, Section::Marker, Key::default()).await?.next().await?;
     let marker =
-        Marker::in_backup(row.map(|(_, value)| value), source.snapshot.store, &job.restore).await?;
+        undo::marker_in_backup(row.map(|(_, value)| value), source.snapshot.store, &job.restore)
+            .await?;
     match marker.filter(|it| it.target.intersection(&Section::Keys.range(source.target)).is_some())
     {
         Some(Marker { before, .. }) => Err(Error::Refused(format!(

@@ -9,11 +9,12 @@
 
 use futures::TryStreamExt as _;
 use plinth_client::{Lease, RenewalBatch, StoredClock};
+use plinth_data::undo::Marker;
 use plinth_system_config::backup::Target;
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Value};
 
 use super::merge::{Entries, Layer};
-use super::{Restoring, packed, undo};
+use super::{Restoring, packed};
 use crate::format::{Action, Entry};
 use crate::jobs::claim::Claim;
 use crate::jobs::env::Env;
@@ -64,7 +65,7 @@ impl Section {
             }
             Section::Renewals => RenewalBatch::rows(),
             Section::Clock => StoredClock::rows(),
-            Section::Marker => KeyRange::single(&undo::marker_key()),
+            Section::Marker => KeyRange::single(&Marker::key()),
         }
     }
 }

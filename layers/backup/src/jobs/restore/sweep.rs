@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use plinth_data::undo::Marker;
 use plinth_types::{KeyRange, Mutation};
 use tokio::sync::watch;
 
@@ -39,9 +40,9 @@ async fn remove(env: &Env) -> Result<(), Error> {
     let Some(job) = job.filter(|job| !job.is_running()) else { return Ok(()) };
 
     // Without its saved rows, a restored cluster or a promoted standby would serve the keys of an unfinished import.
-    let marker_key = undo::marker_key();
+    let marker_key = Marker::key();
     let marker = env.database.get_raw(&marker_key, version, WITHIN).await?;
-    let is_importing = marker.as_ref().is_some_and(undo::Marker::is_of_import);
+    let is_importing = marker.as_ref().is_some_and(Marker::is_of_import);
     let mut candidates = vec![stage::clear(&job)];
     if !is_importing {
         candidates.push(undo::clear());

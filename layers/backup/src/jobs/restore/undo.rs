@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use plinth_client::{ClientError, Database, LeaseId, RawCommit};
+use plinth_data::undo::{Marker, key};
 use plinth_system_config::backup::Restore;
-use plinth_types::{ClusterId, IDEMPOTENCY_KEYS, Key, KeyRange, Mutation, Value, Version};
+use plinth_types::{ClusterId, Key, KeyRange, Mutation, Value, Version};
 use serde::{Deserialize, Serialize};
 
 use super::difference::Change;
-use super::{Restoring, leases, packed};
+use super::state::Restoring;
+use super::{leases, packed};
 use crate::jobs::claim::{Claim, Job};
 use crate::jobs::env::{Env, WITHIN};
 use crate::{Error, Store, faults, original_config};
@@ -32,48 +34,24 @@ const READ_ROWS: usize = 32;
 /// The key of the row that describes the latest import of etcd, and the prefix of that import's other rows.
 pub const IMPORT_KEY: &[u8] = b"\xff/etcd/import";
 
-/// Shows that a restore has changed some of its target, and not all of it yet.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Marker {
-    cluster: ClusterId,
-    pub(super) target: KeyRange,
-    /// A version at which the target was still unchanged.
-    pub(super) before: Version,
-    /// True if an import has written the rows, and will remove them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    is_import: bool,
+/// Decodes the marker in a backup, unless it is stale.
+pub(super) async fn marker_in_backup(
+    value: Option<Value>,
+    store: &Store,
+    restore: &Restore,
+) -> Result<Option<Marker>, Error> {
+    let Some(value) = value else { return Ok(None) };
+    marker_of_cluster(&value, original_config(store, restore).await?.cluster_id)
 }
 
-impl Marker {
-    /// Returns true if the row is the marker of an import.
-    pub(super) fn is_of_import(value: &Value) -> bool {
-        Marker::imported_keys(value).is_some()
-    }
-
-    /// Returns the target, if the row is the marker of an import.
-    pub(super) fn imported_keys(value: &Value) -> Option<KeyRange> {
-        let marker: Marker = serde_json::from_slice(value.as_bytes()).ok()?;
-        marker.is_import.then_some(marker.target)
-    }
-
-    /// Decodes the marker in a backup, unless it is stale. A release without staged restores copies these rows into a new
-    /// cluster and leaves them there, so a marker is valid only in the backups of the cluster that wrote it.
-    pub(super) async fn in_backup(
-        value: Option<Value>,
-        store: &Store,
-        restore: &Restore,
-    ) -> Result<Option<Marker>, Error> {
-        let Some(value) = value else { return Ok(None) };
-        Marker::of_cluster(&value, original_config(store, restore).await?.cluster_id)
-    }
-
-    /// As [`Marker::in_backup`], for a row from the backup of `cluster`.
-    pub(super) fn of_cluster(value: &Value, cluster: ClusterId) -> Result<Option<Marker>, Error> {
-        let marker: Marker = serde_json::from_slice(value.as_bytes()).map_err(|error| {
-            Error::Refused(format!("cannot read the backup's row {}: {error}", marker_key()))
-        })?;
-        Ok((marker.cluster == cluster).then_some(marker))
-    }
+/// Decodes the marker from the backup of `cluster`, unless it is [stale](Marker::of_cluster).
+///
+/// # Errors
+/// The row is malformed.
+pub fn marker_of_cluster(value: &Value, cluster: ClusterId) -> Result<Option<Marker>, Error> {
+    Marker::of_cluster(value, cluster).map_err(|error| {
+        Error::Refused(format!("cannot read the backup's row {}: {error}", Marker::key()))
+    })
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,16 +61,8 @@ enum Step {
     ClearRange(Key, Key),
 }
 
-fn key(parts: &[&[u8]]) -> Key {
-    [&[IDEMPOTENCY_KEYS, b"undo/"][..], parts].concat().concat().into()
-}
-
 fn batch_key(number: u64) -> Key {
     key(&[b"batch/", &number.to_be_bytes()])
-}
-
-pub(super) fn marker_key() -> Key {
-    key(&[b"target"])
 }
 
 /// Returns the mutation that makes a restore final.
@@ -121,8 +91,7 @@ pub(super) fn save(
 
 /// Returns the mutations that replace any earlier rows with a marker.
 fn begin(marker: &Marker) -> [Mutation; 2] {
-    let value = serde_json::to_vec(marker).unwrap_or_default().into();
-    [clear(), Mutation::Set { key: marker_key(), value }]
+    [clear(), Mutation::Set { key: Marker::key(), value: marker.encode() }]
 }
 
 /// Returns the mutations that make a restored cluster or a promoted standby delete `target`, which is empty at the version
@@ -152,7 +121,7 @@ pub async fn clear_import_undo(
     commit: &mut RawCommit,
     within: Duration,
 ) -> Result<(), ClientError> {
-    let key = marker_key();
+    let key = Marker::key();
     let marker = database.get_raw(&key, version, within).await?;
     if marker.as_ref().is_some_and(Marker::is_of_import) {
         commit.reads.push(KeyRange::single(&key));
@@ -176,7 +145,7 @@ fn steps(changes: &[Change<'_>], was_empty: bool) -> Vec<Step> {
 }
 
 /// A job that may reverse a restore.
-pub(super) trait Undoing: Job {
+pub trait Undoing: Job {
     /// Counts steps that have been reversed.
     fn count_reversed(&mut self, _steps: u64) {}
 }
@@ -188,7 +157,10 @@ impl Undoing for Restoring {
 }
 
 /// Reverses all saved batches. They cover disjoint ranges, so their order does not matter. Needs no bucket.
-pub(super) async fn run<J: Undoing>(env: &Env, claim: &Claim<'_, J>) -> Result<(), Error> {
+///
+/// # Errors
+/// The claim is lost, or the cluster is unavailable.
+pub async fn run<J: Undoing>(env: &Env, claim: &Claim<'_, J>) -> Result<(), Error> {
     let batches = key(&[b"batch/"]);
     let mut rest = Some(KeyRange::of_prefix(&batches));
     while let Some(range) = rest {

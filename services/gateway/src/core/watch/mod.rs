@@ -22,8 +22,8 @@ mod watchers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_backup::InheritedWatches;
 use plinth_client::Database;
+use plinth_data::InheritedWatches;
 use plinth_runtime::Scope;
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};

@@ -4,8 +4,8 @@
 use std::slice;
 
 use plinth_api::gateway::{KeyAnswer, KeyCount};
-use plinth_backup::StandbyView;
 use plinth_client::RowRead;
+use plinth_data::StandbyView;
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange};
 

@@ -43,7 +43,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .administrator(routes!(restore, cancel_restore).fails(LED).fails(REFUSALS).fails(SUBMITTED))
 }
 
-pub(super) async fn agent(gateway: &HttpGateway) -> Result<&Agent, Failure> {
+async fn agent(gateway: &HttpGateway) -> Result<&Agent, Failure> {
     gateway.started().await.map(|_| gateway.backups())
 }
 

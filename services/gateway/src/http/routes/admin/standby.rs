@@ -5,9 +5,10 @@ use plinth_api::backup::REFUSALS;
 use plinth_api::standby::{ClusterRole, DemoteQuery, DetachQuery, PromoteRequest, StandbyStatus};
 use plinth_api::{ErrorCode, Nothing};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
+use plinth_standby::StandbyAgent;
 use utoipa_axum::routes;
 
-use super::backup::{agent, answer, within_limit};
+use super::backup::{answer, within_limit};
 use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
@@ -19,6 +20,10 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .administrator(routes!(promote).fails(LED).fails(REFUSALS).fails(read))
         .administrator(routes!(demote).fails(LED).fails(REFUSALS).fails(read))
         .administrator(routes!(detach).fails(LED).fails(REFUSALS).fails(read))
+}
+
+async fn agent(gateway: &HttpGateway) -> Result<&StandbyAgent, Failure> {
+    gateway.started().await.map(|_| gateway.standby())
 }
 
 /// Passes like `/readyz`, but only in a primary. A load balancer in front of a primary and its standby uses it.
