@@ -24,6 +24,8 @@ pub(crate) mod held_slot;
 mod large_keys;
 mod lease_holders;
 pub(crate) mod lease_ids;
+pub(crate) mod lease_list;
+pub(crate) mod lease_query;
 pub(crate) mod leases;
 pub(crate) mod locks;
 pub(crate) mod memory;

@@ -3,7 +3,6 @@
 mod idempotency;
 pub(super) mod interactive;
 pub(super) mod key_watch;
-pub(super) mod lease_list;
 pub(super) mod leased_keys;
 pub(super) mod leases;
 pub(super) mod locks;

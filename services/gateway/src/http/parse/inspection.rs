@@ -7,8 +7,8 @@ use plinth_system_config::BOUNDARY_BYTES;
 use plinth_types::{KEY_LIMIT, Key, KeyRange};
 
 use super::input::{Input, Parse};
+use crate::core::lease_query::LeaseQuery;
 use crate::errors::invalid;
-use crate::http::request::LeaseQuery;
 
 const DEFAULT_LEASES: usize = 100;
 const MAX_LEASES: usize = 1_000;

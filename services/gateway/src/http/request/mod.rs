@@ -3,7 +3,6 @@
 mod condition;
 mod errors;
 mod idempotency;
-mod lease_query;
 mod listing;
 mod plan;
 mod precheck;
@@ -12,7 +11,7 @@ mod session;
 pub(crate) use condition::{Expected, tag};
 pub(crate) use errors::{ended, outcome_unknown, spares_other_attempts, undecided};
 pub(crate) use idempotency::{IdempotencyKey, fingerprinted};
-pub(crate) use lease_query::LeaseQuery;
+
 pub(crate) use listing::{ANSWER_BYTES, Cursor, Listing, MAX_ROWS, max_bytes, range_of};
 pub(crate) use plan::{Plan, READ_BYTES, ReadSpec, max_range_bytes};
 pub(crate) use precheck::Precheck;

@@ -10,10 +10,12 @@ use utoipa_axum::routes;
 
 use super::admission::{Admitted, Renewing};
 use super::codes::{COMMIT, ONCE, READ};
+use crate::core::lease_list;
+use crate::core::lease_query::LeaseQuery;
 use crate::core::leases::revoke_lease;
-use crate::http::execute::{lease_list, leases};
+use crate::http::execute::leases;
 use crate::http::parse::{GetLease, IdempotencyHeader, Parsed};
-use crate::http::request::{IdempotencyKey, LeaseQuery};
+use crate::http::request::IdempotencyKey;
 use crate::http::respond;
 use crate::http::state::HttpGateway;
 

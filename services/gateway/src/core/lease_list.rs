@@ -18,10 +18,10 @@ use tokio::time::Instant;
 use crate::access::Owner;
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::{etcd_lease_id, etcd_lease_text, is_etcd_lease};
+use crate::core::lease_query::LeaseQuery;
 use crate::core::locks::queue::{Contender, LockQueue, lock_name, queue_range};
 use crate::core::memory::Reservation;
 use crate::errors::failed;
-use crate::http::request::LeaseQuery;
 
 /// The keys shown for each lease.
 const SHOWN_KEYS: usize = 5;
