@@ -24,7 +24,7 @@ pub struct UsageReport {
 pub struct UserUsage {
     /// The user's name.
     pub name: UserName,
-    /// The bytes of keys and values in the user's writable ranges. With a quota, its leases and idempotency keys are
+    /// The bytes of keys and values in the user's writable ranges. With a quota, its leases are
     /// included. This is an estimate unless the user is full or has few keys, and is omitted if no storage could give one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_bytes: Option<u64>,

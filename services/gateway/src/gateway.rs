@@ -49,10 +49,8 @@ struct Inner {
     observer: Arc<Observer>,
     rejoin: Arc<RejoinProbe>,
     tenants: Tenants,
-    requests: Pool,
     /// Divides the server's budget for large request bodies among tenants. The server itself enforces only the total.
     bodies: Pool,
-    write_gate: WriteGate,
 }
 
 impl Gateway {
@@ -120,9 +118,7 @@ impl Gateway {
             rejoin: RejoinProbe::new(Arc::clone(&observer), foreman),
             observer,
             tenants: Tenants::new(context.runtime().clone(), gatekeeper.known_config()),
-            requests: Pool::new(config.requests),
             bodies: Pool::of_memory(config.body_bytes),
-            write_gate: WriteGate::default(),
             gatekeeper,
             context,
             config,
@@ -196,18 +192,6 @@ impl Gateway {
         self.0.tenants.loads()
     }
 
-    /// Waits for a permit for one request for data. `timeout` is the client's, if it has named one.
-    pub(crate) async fn request_permit(
-        &self,
-        tenant: &Tenant,
-        timeout: Option<Duration>,
-    ) -> Result<Claim, Failure> {
-        let permit = self.0.requests.take(tenant, self.config().slot_wait(timeout)).await;
-        permit.ok_or_else(|| {
-            Failure::new(ErrorCode::Overloaded, "too many requests are in flight at this gateway")
-        })
-    }
-
     /// Makes `claim` cover a request body of `bytes`, unless that is small or exceeds the tenant's share.
     pub(crate) fn hold_body(
         &self,
@@ -226,7 +210,7 @@ impl Gateway {
     }
 
     pub(crate) fn write_gate(&self) -> &WriteGate {
-        &self.0.write_gate
+        self.engine().admissions().write_gate()
     }
 
     /// Stops acknowledging writes, and waits until the backup has the earlier ones. Takes at most `limit`. Does nothing

@@ -12,15 +12,17 @@
 //! |---|---|
 //! | `http`; `etcd` | the two front ends: their messages, planners and handlers. Neither imports the other. |
 //! | `usage` | the metrics of connections, watches and leases |
-//! | `gateway` | the state that the front ends share, and the limit on requests |
+//! | `gateway` | the state that the front ends share |
 //! | `cluster` | the view of the control plane |
 //! | `import` | the rows and steps of an import of etcd |
-//! | `core` | the database, the memory of responses, leases and watches |
+//! | `core` | admission, checked reads and transactions, the memory of responses, leases and watches |
 //! | `activity` | the record of slow requests, and of busy keys and users |
 //! | `access` | authentication, passwords, grants, quotas, tenants and their limits |
 //! | `faults` | the deliberate bugs of the simulation |
 //!
-//! A front end reaches data only through a `Scoped`, which requires a `Principal`, and only `access` can create one.
+//! Each rule is enforced in one place. A front end reaches data only through a `Scoped`, which requires an `Admission`
+//! from `core::admission` and a `Principal` from `access`. It reads through a `View`, and writes through a
+//! `Transaction` whose commit checks its own mutations. No front end names `plinth_client`.
 //! Requests, watches, transactions and buffers are bounded by [`Config`].
 //!
 //! # The path of a put and its event

@@ -337,6 +337,20 @@ impl Transaction {
         self.state(|state| state.committed.map(|committed| committed.versionstamp()))
     }
 
+    /// Calls `visit` with each buffered mutation in order, including those of the system's rows for
+    /// leases and idempotency ids. The second argument is the offset of the versionstamp in the
+    /// mutation's key, if the commit completes that key. `visit` must not use the transaction.
+    pub fn for_each_mutation(&self, mut visit: impl FnMut(&Mutation, Option<usize>)) {
+        self.state(|state| {
+            let mut stamps =
+                state.stamps.iter().filter(|stamp| stamp.part == StampPart::Key).peekable();
+            for (index, mutation) in state.mutations.iter().enumerate() {
+                let stamp = stamps.next_if(|stamp| stamp.mutation as usize == index);
+                visit(mutation, stamp.map(|stamp| stamp.offset as usize));
+            }
+        });
+    }
+
     /// Bytes of keys and values written so far.
     #[must_use]
     pub fn size(&self) -> usize {

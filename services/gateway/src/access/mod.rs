@@ -43,7 +43,7 @@ pub(crate) use owner::Owner;
 use passwords::Passwords;
 pub(crate) use principal::Principal;
 use principal::{Fence, Role};
-pub(crate) use quota::{Charge, Growth, Put, PutKind, Quota, Quotas, RECORD_BYTES};
+pub(crate) use quota::{Charge, Growth, Put, PutKind, Quotas};
 pub(crate) use rate::Purpose;
 pub(crate) use role_check::RoleCheck;
 pub(crate) use sessions::is_session;

@@ -107,6 +107,11 @@ impl Principal {
         }
     }
 
+    /// Returns true if neither grants nor a fence keep the caller from any user's key.
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.restricted().is_none() && matches!(self.fence, Fence::None)
+    }
+
     /// Returns true if this principal may certainly use all keys that `earlier` could.
     pub(super) fn keeps_rights_of(&self, earlier: &Principal) -> bool {
         self.restricted()
@@ -277,7 +282,7 @@ impl Principal {
         mut ranges: impl Iterator<Item = KeyRange>,
     ) -> Result<(), Failure> {
         // Avoid building the ranges. The transaction itself refuses writes to system keys.
-        if self.restricted().is_none() && matches!(self.fence, Fence::None) {
+        if self.is_unrestricted() {
             return Ok(());
         }
         ranges.try_for_each(|range| self.may(Permission::Write, &range))

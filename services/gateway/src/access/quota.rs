@@ -3,6 +3,9 @@
 //! Every write that stores something gets a [`Charge`] before its commit. Usually that is its whole size, which costs no
 //! request. Once the gateway's allowance is used up, the write is compared with the values that it replaces, and waits for
 //! a measurement only if it adds to them. `ledger` has the rules, and `meter` the reads.
+//!
+//! Idempotency records have an account of their own. A user cannot delete them, so they must not
+//! take the space of its data.
 
 mod ledger;
 mod meter;
@@ -15,11 +18,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use plinth_api::ErrorCode;
-use plinth_client::{CommitObserver, Database};
+use plinth_client::{CommitObserver, Database, Lease};
 use plinth_runtime::{Runtime, Scope};
 use plinth_service::{Context, Failure};
 use plinth_system_config::{Stamp, SystemConfig};
-use plinth_types::{ServiceRef, UserName, Version};
+use plinth_types::{Key, LeaseId, ServiceRef, UserName, Version};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -31,9 +34,6 @@ pub(crate) use meter::{Put, PutKind};
 use super::known_config::KnownConfig;
 use crate::errors::failed;
 use crate::faults;
-
-/// About the bytes of the rows of one lease, or of one idempotency key without the results of reads.
-pub(crate) const RECORD_BYTES: u64 = 200;
 
 /// The pause between two searches for due measurements.
 const SURVEY_EVERY: Duration = Duration::from_secs(5);
@@ -57,7 +57,7 @@ struct Shared {
 
 /// A write that nobody waits for, but that may still commit. It stays in flight, so the shares bound the number of these.
 struct LateWrite {
-    quota: Arc<Quota>,
+    account: Arc<Account>,
     bytes: u64,
     /// The last version at which it can commit.
     until: Version,
@@ -65,9 +65,9 @@ struct LateWrite {
 
 /// Ends each late write once every new measurement will find it, if it has committed at all.
 async fn end_late_writes(mut writes: mpsc::UnboundedReceiver<LateWrite>) {
-    while let Some(LateWrite { quota, bytes, until }) = writes.recv().await {
-        quota.shared.meter.reach(until).await;
-        quota.end_write(bytes);
+    while let Some(LateWrite { account, bytes, until }) = writes.recv().await {
+        account.shared.meter.reach(until).await;
+        account.end_write(bytes);
     }
 }
 
@@ -109,22 +109,32 @@ impl Quotas {
             return Some(Arc::clone(quota));
         }
 
-        let Some(terms) = Terms::of(config, name) else {
+        let Some([data, records]) = Terms::of(config, name) else {
             by_user.remove(name);
             return None;
         };
         let quota = match by_user.get(name) {
-            Some((quota, _)) if quota.terms == terms => Arc::clone(quota),
+            Some((quota, _)) if quota.data.terms == data && quota.records.terms == records => {
+                Arc::clone(quota)
+            }
             earlier => {
                 self.shared.runtime.mark(format_args!("gateway.quota_of.{name}"));
+                let account = |content, terms: Terms, refusals| {
+                    Arc::new(Account {
+                        shared: Arc::clone(&self.shared),
+                        name: name.clone(),
+                        content,
+                        ledger: Mutex::new(Ledger::new(terms.limit)),
+                        terms,
+                        changed: Notify::new(),
+                        refusals: AtomicU64::new(refusals),
+                        logged_at: Mutex::new(None),
+                    })
+                };
+                let refusals = earlier.map_or(0, |(quota, _)| quota.refusals());
                 Arc::new(Quota {
-                    shared: Arc::clone(&self.shared),
-                    name: name.clone(),
-                    ledger: Mutex::new(Ledger::new(terms.limit)),
-                    terms,
-                    changed: Notify::new(),
-                    refusals: AtomicU64::new(earlier.map_or(0, |(quota, _)| quota.refusals())),
-                    logged_at: Mutex::new(None),
+                    data: account(Content::Data, data, refusals),
+                    records: account(Content::Records, records, 0),
                 })
             }
         };
@@ -178,9 +188,11 @@ impl Quotas {
             }
 
             for quota in self.current(&config) {
-                let began = Instant::now();
-                if quota.begin_if_due(began) && quota.measure().await {
-                    sleep(began.elapsed() * REST).await;
+                for account in [&quota.data, &quota.records] {
+                    let began = Instant::now();
+                    if account.begin_if_due(began) && account.measure().await {
+                        sleep(began.elapsed() * REST).await;
+                    }
                 }
             }
         }
@@ -188,9 +200,135 @@ impl Quotas {
 }
 
 /// One user's quota at this gateway.
+#[derive(Debug)]
 pub(crate) struct Quota {
+    data: Arc<Account>,
+    records: Arc<Account>,
+}
+
+impl Quota {
+    /// Returns the result of the last measurement of the user's data.
+    pub(crate) fn stored(&self) -> Option<Stored> {
+        self.data.ledger.lock().stored()
+    }
+
+    /// Returns true if the last measurement has found no free space for data.
+    pub(crate) fn is_full(&self) -> bool {
+        self.data.is_full()
+    }
+
+    /// Returns true unless the last measurement has found no free space for idempotency records.
+    pub(crate) fn has_space_for_records(&self) -> bool {
+        !self.records.is_full()
+    }
+
+    /// Returns the number of writes that this gateway has refused.
+    pub(crate) fn refusals(&self) -> u64 {
+        self.data.refusals.load(Ordering::Relaxed) + self.records.refusals.load(Ordering::Relaxed)
+    }
+
+    /// Charges the most that a put of one key can store, if that needs neither a read nor a wait.
+    pub(crate) fn try_charge_put(
+        &self,
+        key: &Key,
+        value_bytes: usize,
+        lease: Option<LeaseId>,
+    ) -> Option<Arc<Charge>> {
+        let mut bytes = key.0.len() + value_bytes;
+        if lease.is_some_and(|id| self.data.terms.is_lease_row(&Lease::record_key(id))) {
+            bytes += Lease::listed_bytes(key.0.len());
+        }
+        self.data.try_charge(bytes as u64)
+    }
+
+    /// Charges those of a commit's rows that count. `prepaid` is an unused charge for the same
+    /// write. Calls `before_wait` whenever the write must wait for a measurement.
+    ///
+    /// # Errors
+    /// `limit_exceeded` if the data does not fit, `overloaded` if the idempotency record does not,
+    /// `not_ready` if that is still unknown after `within`.
+    pub(crate) async fn charge(
+        &self,
+        mut puts: Vec<Put>,
+        prepaid: Option<Arc<Charge>>,
+        within: Duration,
+        before_wait: impl Fn(),
+    ) -> Result<[Option<Arc<Charge>>; 2], Failure> {
+        let deadline = Instant::now() + within;
+        let records = puts.iter().filter(|put| self.records.terms.counts(&put.key));
+        let record_bytes: u64 = records.map(Put::bytes).sum();
+        self.keep_data(&mut puts);
+
+        // A record shares the fate of its write: deletions and leased writes have their reserves.
+        let mut record_charge = None;
+        if record_bytes > 0 {
+            let is_leased = !puts.is_empty() && puts.iter().all(|put| put.is_leased);
+            let leased_bytes = if is_leased { record_bytes } else { 0 };
+            let growth = Growth { bytes: record_bytes, creates: !puts.is_empty(), leased_bytes };
+            record_charge = Some(match self.records.try_charge(record_bytes) {
+                Some(charge) => charge,
+                None => self.records.charge(growth, deadline, &before_wait).await?,
+            });
+        }
+        if puts.is_empty() {
+            return Ok([None, record_charge]);
+        }
+
+        let bytes: u64 = puts.iter().map(Put::bytes).sum();
+        let prepaid = prepaid.filter(|charge| charge.bytes >= bytes);
+        let data_charge = match prepaid.or_else(|| self.data.try_charge(bytes)) {
+            Some(charge) => charge,
+            None => {
+                let growth = self.data.growth(&puts, deadline).await?;
+                self.data.charge(growth, deadline, &before_wait).await?
+            }
+        };
+        Ok([Some(data_charge), record_charge])
+    }
+
+    /// Fails as [`Quota::charge`] would if the rows create a key that does not fit.
+    pub(crate) async fn check_new_keys(
+        &self,
+        mut puts: Vec<Put>,
+        within: Duration,
+    ) -> Result<(), Failure> {
+        let deadline = Instant::now() + within;
+        self.keep_data(&mut puts);
+
+        let growth = self.data.growth(&puts, deadline).await?;
+        if growth.creates {
+            drop(self.data.charge(growth, deadline, || ()).await?);
+        }
+        Ok(())
+    }
+
+    /// Drops the rows that do not count as data, and marks those of the user's leases.
+    fn keep_data(&self, puts: &mut Vec<Put>) {
+        puts.retain_mut(|put| {
+            // A user may write exactly the keys that count, and may have thousands of grants.
+            if !put.key.is_system() {
+                return true;
+            }
+            put.is_leased = true;
+            self.data.terms.is_lease_row(&put.key)
+        });
+    }
+}
+
+/// The kind of rows in an [`Account`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    /// Keys, values and leases.
+    Data,
+    /// Idempotency records.
+    Records,
+}
+
+/// One limit of a user, with the ledger and the measurements that enforce it.
+struct Account {
     shared: Arc<Shared>,
     name: UserName,
+    content: Content,
     terms: Terms,
     ledger: Mutex<Ledger>,
     /// Wakes the waiting writes when a measurement or another write has ended.
@@ -200,23 +338,23 @@ pub(crate) struct Quota {
     logged_at: Mutex<Option<Instant>>,
 }
 
-impl fmt::Debug for Quota {
+impl fmt::Debug for Account {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Quota").field("limit", &self.terms.limit).finish_non_exhaustive()
+        f.debug_struct("Account").field("limit", &self.terms.limit).finish_non_exhaustive()
     }
 }
 
 /// Counts a write against a quota. It must observe every transaction or update that may commit the write.
 #[derive(Debug)]
 pub(crate) struct Charge {
-    quota: Arc<Quota>,
+    account: Arc<Account>,
     bytes: u64,
     doubt: Mutex<Option<Version>>,
 }
 
 impl Charge {
-    fn new(quota: &Arc<Quota>, bytes: u64) -> Arc<Charge> {
-        Arc::new(Charge { quota: Arc::clone(quota), bytes, doubt: Mutex::default() })
+    fn new(account: &Arc<Account>, bytes: u64) -> Arc<Charge> {
+        Arc::new(Charge { account: Arc::clone(account), bytes, doubt: Mutex::default() })
     }
 }
 
@@ -229,18 +367,19 @@ impl CommitObserver for Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let doubt = *self.doubt.get_mut();
-        match faults::on_doubt(&self.quota.shared.runtime, doubt) {
+        match faults::on_doubt(&self.account.shared.runtime, doubt) {
             Some(until) if self.bytes > 0 => {
-                let write = LateWrite { quota: Arc::clone(&self.quota), bytes: self.bytes, until };
+                let write =
+                    LateWrite { account: Arc::clone(&self.account), bytes: self.bytes, until };
                 // This fails only while the gateway stops.
-                let _ = self.quota.shared.late_writes.send(write);
+                let _ = self.account.shared.late_writes.send(write);
             }
-            _ => self.quota.end_write(self.bytes),
+            _ => self.account.end_write(self.bytes),
         }
     }
 }
 
-impl Quota {
+impl Account {
     fn end_write(&self, bytes: u64) {
         let mut ledger = self.ledger.lock();
         ledger.end_write(bytes);
@@ -257,23 +396,12 @@ impl Quota {
         self.shared.gateways.load(Ordering::Relaxed)
     }
 
-    /// Returns the result of the last measurement.
-    pub(crate) fn stored(&self) -> Option<Stored> {
-        self.ledger.lock().stored()
-    }
-
-    /// Returns true if the last measurement has found no free space.
-    pub(crate) fn is_full(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.ledger.lock().is_full()
     }
 
-    /// Returns the number of writes that this gateway has refused.
-    pub(crate) fn refusals(&self) -> u64 {
-        self.refusals.load(Ordering::Relaxed)
-    }
-
     /// Charges the whole size of a write, if that needs neither a read nor a wait.
-    pub(crate) fn try_charge(self: &Arc<Self>, bytes: u64) -> Option<Arc<Charge>> {
+    fn try_charge(self: &Arc<Self>, bytes: u64) -> Option<Arc<Charge>> {
         let bytes = faults::on_charging(&self.shared.runtime, bytes);
         let now = Instant::now();
 
@@ -289,59 +417,18 @@ impl Quota {
         is_charged.then(|| Charge::new(self, bytes))
     }
 
-    /// Charges puts, and `record_bytes` for the leases and the idempotency key that come with them. Calls `before_wait`
-    /// whenever the write must wait for a measurement.
-    ///
-    /// # Errors
-    /// As [`Quota::charge`], or the present values cannot be read.
-    pub(crate) async fn charge_puts(
-        self: &Arc<Self>,
-        puts: Vec<Put>,
-        record_bytes: u64,
-        within: Duration,
-        before_wait: impl Fn(),
-    ) -> Result<Arc<Charge>, Failure> {
-        let put_bytes: u64 = puts.iter().map(Put::bytes).sum();
-        if let Some(charge) = self.try_charge(put_bytes + record_bytes) {
-            return Ok(charge);
-        }
-
-        let began = Instant::now();
-        let mut growth = self.growth(&puts, within).await?;
-        growth.bytes += record_bytes;
-        self.charge_with(growth, within.saturating_sub(began.elapsed()), before_wait).await
-    }
-
-    /// Charges the grant of a lease.
-    pub(crate) async fn charge_lease(
-        self: &Arc<Self>,
-        within: Duration,
-    ) -> Result<Arc<Charge>, Failure> {
-        self.charge(Growth { bytes: RECORD_BYTES, creates: true }, within).await
-    }
-
     /// Reads how much puts would add to the present values.
-    pub(crate) async fn growth(&self, puts: &[Put], within: Duration) -> Result<Growth, Failure> {
+    async fn growth(&self, puts: &[Put], deadline: Instant) -> Result<Growth, Failure> {
+        let within = deadline.saturating_duration_since(Instant::now());
         let growth = self.shared.meter.growth(puts, within).await.map_err(failed)?;
         Ok(faults::on_growth(&self.shared.runtime, growth))
     }
 
     /// Charges a write, after waiting for a measurement if necessary.
-    ///
-    /// # Errors
-    /// `limit_exceeded` if the write does not fit the quota, `not_ready` if that is still unknown after `within`.
-    pub(crate) async fn charge(
+    async fn charge(
         self: &Arc<Self>,
         growth: Growth,
-        within: Duration,
-    ) -> Result<Arc<Charge>, Failure> {
-        self.charge_with(growth, within, || ()).await
-    }
-
-    async fn charge_with(
-        self: &Arc<Self>,
-        growth: Growth,
-        within: Duration,
+        deadline: Instant,
         before_wait: impl Fn(),
     ) -> Result<Arc<Charge>, Failure> {
         let asked = Instant::now();
@@ -351,7 +438,7 @@ impl Quota {
             match self.judge(growth, asked) {
                 Verdict::Admit => return Ok(Charge::new(self, growth.bytes)),
                 Verdict::Refuse(stored) => return Err(self.refuse(stored)),
-                Verdict::Wait if asked.elapsed() >= within => {
+                Verdict::Wait if Instant::now() >= deadline => {
                     let detail =
                         format!("the storage of {} could not be measured in time", self.name);
                     return Err(Failure::new(ErrorCode::NotReady, detail));
@@ -391,12 +478,19 @@ impl Quota {
             tracing::warn!(user = %name, limit, refusals, "a storage quota refuses writes");
         }
 
+        if self.content == Content::Records {
+            let detail = format!(
+                "the idempotency keys that {name} has used within 24 hours fill their allowance of {limit} bytes; \
+                 send new requests without one, wait for old ones to expire, or ask the administrator for a larger quota"
+            );
+            return Failure::new(ErrorCode::Overloaded, detail).with("quota", "idempotency_keys");
+        }
+
         let state = if stored.total() >= limit { "has reached" } else { "would exceed" };
-        let Stored { keys, leases, idempotency_keys } = stored;
+        let Stored { keys, leases } = stored;
         let detail = format!(
-            "{name} {state} its storage quota of {limit} bytes, with {keys} in keys, {leases} in leases and \
-             {idempotency_keys} in idempotency keys, which expire 24 hours after their write; free some, or ask the \
-             administrator for a larger quota"
+            "{name} {state} its storage quota of {limit} bytes, with {keys} in keys and {leases} in leases; free some, \
+             or ask the administrator for a larger quota"
         );
         Failure::new(ErrorCode::LimitExceeded, detail)
             .with("quota", "storage_bytes")
@@ -411,9 +505,9 @@ impl Quota {
 
     /// Measures in a task of its own, because the request that needs the result may be cancelled.
     fn spawn_measurement(self: &Arc<Self>) {
-        let quota = Arc::clone(self);
+        let account = Arc::clone(self);
         drop(self.shared.scope.spawn("measuring a quota", async move {
-            quota.measure().await;
+            account.measure().await;
         }));
     }
 
@@ -432,7 +526,7 @@ impl Quota {
         self.ledger.lock().end_measurement(result, Instant::now());
         self.changed.notify_waiters();
 
-        if self.is_full() && !was_full {
+        if self.is_full() && !was_full && self.content == Content::Data {
             let limit = self.terms.limit;
             tracing::warn!(target: "plinth_audit", user = %self.name, limit, "storage quota reached");
         }

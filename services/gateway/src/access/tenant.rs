@@ -205,6 +205,13 @@ impl Tenant {
         }
     }
 
+    /// Charges a request that was counted as a renewal to the ordinary limits too. Returns false,
+    /// and charges nothing, if that would mean waiting.
+    pub(crate) fn try_pace(&self) -> bool {
+        let Some(account) = &self.account else { return true };
+        account.usage().rates.reserve(Instant::now(), Purpose::Ordinary, Duration::ZERO).is_ok()
+    }
+
     /// Returns true if the user has a limit on its bytes per second.
     pub(crate) fn has_byte_limit(&self) -> bool {
         let Some(account) = &self.account else { return false };

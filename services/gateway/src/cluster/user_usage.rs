@@ -25,7 +25,7 @@ pub(crate) struct UserActivity {
     pub(crate) waiting: u64,
     /// The number of open watches.
     pub(crate) watches: u64,
-    /// The bytes of leases and idempotency keys at the last measurement of the user's quota.
+    /// The bytes of leases at the last measurement of the user's quota.
     pub(crate) record_bytes: u64,
     /// The total bytes at that measurement, if they had reached the quota.
     pub(crate) full_bytes: Option<u64>,

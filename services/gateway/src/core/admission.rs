@@ -1,14 +1,148 @@
-//! Holds writes back before a stop, so that none is acknowledged after the backup's last upload.
+//! Decides when a request of either API may begin.
+//!
+//! A request first waits for its user's rate limits, while it holds nothing. It then takes one of
+//! the gateway's request permits. A write finally passes the gate, which closes before a stop so
+//! that no write is acknowledged after the backup's last upload.
+//!
+//! Authenticate the caller after the admission. The waits can outlast the second within which a
+//! gateway must obey a revocation or a fence.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use plinth_api::ErrorCode;
+use plinth_service::Failure;
 use tokio::time::{Instant, sleep};
+
+use super::pool::{Claim, Pool};
+use crate::access::{Purpose, Tenant};
+use crate::config::Config;
 
 /// How long the gate stays closed. If the gateway has not stopped by then, it serves writes again.
 const CLOSED_FOR: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(5);
+
+/// Whether a request may commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Read,
+    Write,
+}
+
+/// The facts about a request that decide its admission.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demand {
+    /// `None` if the request is exempt from rate limits, or has waited for them already.
+    pub(crate) purpose: Option<Purpose>,
+    pub(crate) effect: Effect,
+    /// False for work that another bound covers.
+    pub(crate) needs_permit: bool,
+    /// How long the client waits, if it has said so.
+    pub(crate) timeout: Option<Duration>,
+}
+
+impl Demand {
+    /// A further read for a long response. Its first step was admitted, and its bytes are metered.
+    pub(crate) const CONTINUATION: Demand =
+        Demand { purpose: None, effect: Effect::Read, needs_permit: false, timeout: None };
+}
+
+/// Proof that a request may begin. Drop it before waiting for anything but the cluster.
+pub(crate) struct Admission {
+    pub(super) purpose: Option<Purpose>,
+    _permit: Option<Claim>,
+    _write: Option<WritePermit>,
+}
+
+impl Admission {
+    /// Returns an admission whose permits stay with this one.
+    pub(super) fn lend(&self) -> Admission {
+        Admission { purpose: self.purpose, _permit: None, _write: None }
+    }
+}
+
+/// The reason why a request was not admitted.
+pub(crate) enum Refusal {
+    /// The gateway is about to stop.
+    Stopping,
+    /// A limit of the user or of the gateway is exceeded.
+    Limit(Failure),
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Failure {
+        match refusal {
+            Refusal::Limit(failure) => failure,
+            Refusal::Stopping => {
+                let detail = "this gateway is about to stop, and is finishing the backup";
+                Failure::new(ErrorCode::NotReady, detail)
+            }
+        }
+    }
+}
+
+/// The only source of an [`Admission`].
+pub(crate) struct Admissions {
+    config: Config,
+    requests: Pool,
+    write_gate: WriteGate,
+}
+
+impl Admissions {
+    pub(super) fn new(config: &Config) -> Admissions {
+        let requests = Pool::new(config.requests);
+        Admissions { config: config.clone(), requests, write_gate: WriteGate::default() }
+    }
+
+    /// Waits until a request may begin.
+    pub(crate) async fn admit(
+        &self,
+        tenant: &Tenant,
+        demand: Demand,
+    ) -> Result<Admission, Refusal> {
+        if let Some(purpose) = demand.purpose {
+            self.pace(tenant, purpose, demand.timeout).await.map_err(Refusal::Limit)?;
+        }
+
+        let mut permit = None;
+        if demand.needs_permit {
+            permit = Some(self.permit(tenant, demand.timeout).await.map_err(Refusal::Limit)?);
+        }
+
+        let write = match demand.effect {
+            Effect::Read => None,
+            Effect::Write => Some(self.write_gate.enter().ok_or(Refusal::Stopping)?),
+        };
+        Ok(Admission { purpose: demand.purpose, _permit: permit, _write: write })
+    }
+
+    /// Counts a request and waits for its rate limits, apart from its admission.
+    pub(crate) async fn pace(
+        &self,
+        tenant: &Tenant,
+        purpose: Purpose,
+        timeout: Option<Duration>,
+    ) -> Result<(), Failure> {
+        tenant.pace(purpose, self.config.rate_wait(timeout)).await
+    }
+
+    /// Waits for a request permit.
+    pub(super) async fn permit(
+        &self,
+        tenant: &Tenant,
+        timeout: Option<Duration>,
+    ) -> Result<Claim, Failure> {
+        let permit = self.requests.take(tenant, self.config.slot_wait(timeout)).await;
+        permit.ok_or_else(|| {
+            Failure::new(ErrorCode::Overloaded, "too many requests are in flight at this gateway")
+        })
+    }
+
+    pub(crate) fn write_gate(&self) -> &WriteGate {
+        &self.write_gate
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct WriteGate {
@@ -18,7 +152,7 @@ pub(crate) struct WriteGate {
 }
 
 /// Counts as a write in flight until it is dropped.
-pub(crate) struct WritePermit {
+struct WritePermit {
     _counted: Arc<()>,
 }
 
@@ -27,7 +161,7 @@ impl WriteGate {
         self.closed_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
-    pub(crate) fn enter(&self) -> Option<WritePermit> {
+    fn enter(&self) -> Option<WritePermit> {
         // Counted first, so that `close` either sees this write or has made it fail.
         let permit = WritePermit { _counted: Arc::clone(&self.in_flight) };
         (!self.is_closed()).then_some(permit)

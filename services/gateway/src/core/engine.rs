@@ -1,27 +1,30 @@
 //! The state shared by all requests, and the handle that scopes it to one caller.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
-use plinth_api::storage::OLDEST_VERSION;
+use parking_lot::Mutex;
+use plinth_api::leases::LeaseId;
 use plinth_client::{
-    Database, LatestChange, LeaseExpiry, Topology, Transaction, expire_leases, forget_outcomes,
+    ClientError, Database, LatestChange, LeaseExpiry, Topology, expire_leases, forget_outcomes,
 };
-use plinth_data::{LongReads, StandbyView, standby_view};
+use plinth_data::LongReads;
 use plinth_service::{Context, Failure};
 use plinth_system_config::Permission;
 use plinth_types::{KeyRange, Version};
 
+use super::admission::{Admission, Admissions};
 use super::counts::Counts;
 use super::large_keys::LargeKeys;
 use super::lease_holders::KnownHolders;
 use super::locks::hints::PlaceHints;
 use super::memory::{Reservation, ResponseBudget};
 use super::renewals::Renewals;
+use super::revisions::with_revision;
 use super::watch::Watches;
 use super::write_queue::{PendingWrite, WriteQueue, WriteSlot};
-use crate::access::{Gatekeeper, Principal};
+use crate::access::{Charge, Gatekeeper, Principal, Purpose};
 use crate::activity::{Access, Recorder, Subject};
 use crate::config::Config;
 use crate::errors::failed;
@@ -46,6 +49,7 @@ pub(crate) struct Engine {
     recorder: Arc<Recorder>,
     responses: ResponseBudget,
     writes: WriteQueue,
+    admissions: Admissions,
 }
 
 impl Engine {
@@ -81,6 +85,7 @@ impl Engine {
             recorder,
             responses: ResponseBudget::new(config.answer_bytes),
             writes: WriteQueue::new(config.deadline),
+            admissions: Admissions::new(config),
             context,
             database,
             restorer,
@@ -97,18 +102,44 @@ impl Engine {
         &self.long_reads
     }
 
-    pub(crate) fn scoped(&self, principal: Principal) -> Scoped<'_> {
+    pub(crate) fn admissions(&self) -> &Admissions {
+        &self.admissions
+    }
+
+    /// Gives an admitted request access to data. Authenticate `principal` after the admission.
+    pub(crate) fn scoped(&self, admission: Admission, principal: Principal) -> Scoped<'_> {
         Recorder::admitted(&principal);
-        Scoped { engine: self, principal, reads_standby: false }
+        Scoped { engine: self, principal, slot: None, earlier: Mutex::default(), admission }
+    }
+
+    /// As [`Engine::scoped`], for a request that keeps its admission for longer.
+    pub(crate) fn scoped_within<'a>(
+        &'a self,
+        admission: &'a Admission,
+        principal: Principal,
+    ) -> Scoped<'a> {
+        self.scoped(admission.lend(), principal)
     }
 }
 
-/// Access to data on behalf of one authenticated caller.
+/// Access to data on behalf of one admitted and authenticated caller. Keys are read through a
+/// [`View`](super::view::View), and written through a [`Transaction`](super::transaction::Transaction).
 pub(crate) struct Scoped<'a> {
     engine: &'a Engine,
     principal: Principal,
-    /// True if the request accepts stale data, and the cluster is a standby.
-    reads_standby: bool,
+    /// The request's slot in the write queue, if it has queued.
+    slot: Option<WriteSlot<'a>>,
+    pub(super) earlier: Mutex<EarlierChecks>,
+    admission: Admission,
+}
+
+/// The results of checks that a request has made before its commit, which need not repeat them.
+#[derive(Default)]
+pub(super) struct EarlierChecks {
+    /// The leases to which the caller may attach keys.
+    pub(super) attachable: BTreeSet<LeaseId>,
+    /// The charge of an update that has not joined a group.
+    pub(super) prepaid: Option<Arc<Charge>>,
 }
 
 impl<'a> Scoped<'a> {
@@ -120,23 +151,24 @@ impl<'a> Scoped<'a> {
         &self.engine.context
     }
 
-    /// Returns the database, which checks no grants. Authorize the keys first.
-    pub(crate) fn database(&self) -> &'a Database {
-        if self.reads_standby { &self.engine.restorer } else { &self.engine.database }
+    /// Returns the database, which checks nothing and must not leave the core.
+    pub(super) fn database(&self) -> &'a Database {
+        &self.engine.database
     }
 
-    /// Lets a request that only reads, and accepts stale data, be served on a standby. It must read at the version of
-    /// [`Scoped::standby_view`], because the keys may be between two of the primary's states at any other.
-    pub(crate) fn accept_stale_data(&mut self) {
-        self.reads_standby = self.engine.database.is_standby();
+    /// As [`Scoped::database`], for a client that is served on a standby too.
+    pub(super) fn restorer(&self) -> &'a Database {
+        &self.engine.restorer
     }
 
-    /// Returns the state to read, or `None` unless the request [reads a standby](Scoped::accept_stale_data).
-    pub(crate) async fn standby_view(&self) -> Result<Option<StandbyView>, Failure> {
-        if !self.reads_standby {
-            return Ok(None);
-        }
-        Box::pin(standby_view(&self.engine.restorer, self.engine.deadline)).await.map_err(failed)
+    pub(super) fn admissions(&self) -> &'a Admissions {
+        &self.engine.admissions
+    }
+
+    /// Lets a request that was admitted as a renewal do ordinary work, if the rate limits allow that
+    /// at once. After false, the request must be admitted again.
+    pub(super) fn try_ordinary_work(&self) -> bool {
+        self.admission.purpose != Some(Purpose::Renewal) || self.principal.tenant().try_pace()
     }
 
     /// Returns the time limit of one request to the cluster.
@@ -148,7 +180,7 @@ impl<'a> Scoped<'a> {
         &self.engine.expiry
     }
 
-    pub(crate) fn renewals(&self) -> &'a Renewals {
+    pub(super) fn renewals(&self) -> &'a Renewals {
         &self.engine.renewals
     }
 
@@ -199,6 +231,12 @@ impl<'a> Scoped<'a> {
         faults::on_write_check(self.engine.context.runtime(), self.principal.may_write(ranges))
     }
 
+    /// As [`Scoped::authorize_writes`], and refuses system keys whoever the caller is.
+    pub(super) fn authorize_write(&self, range: &KeyRange) -> Result<(), Failure> {
+        let result = self.principal.may(Permission::Write, range);
+        faults::on_write_check(self.engine.context.runtime(), result)
+    }
+
     pub(crate) fn authorize_read(&self, range: &KeyRange) -> Result<(), Failure> {
         faults::on_read_check(
             self.engine.context.runtime(),
@@ -207,32 +245,10 @@ impl<'a> Scoped<'a> {
     }
 
     /// Authorizes the read that a request asks for, and counts it.
-    pub(crate) fn admit_read(&self, range: &KeyRange) -> Result<(), Failure> {
+    pub(super) fn admit_read(&self, range: &KeyRange) -> Result<(), Failure> {
         self.authorize_read(range)?;
         self.count([(Access::Read, Subject::range(range))]);
         Ok(())
-    }
-
-    /// Refuses a version that the caller has named, if it precedes the caller's history or the import of any of the keys.
-    pub(crate) fn may_read_at(
-        &self,
-        keys: &KeyRange,
-        version: Option<Version>,
-    ) -> Result<(), Failure> {
-        let Some(version) = version else { return Ok(()) };
-        let topology = self.database().topology();
-        let imported = topology.map_or(Version::ZERO, |now| now.backups().imported_at(keys));
-
-        // The refusal names the later of the two starts.
-        if version < imported && self.principal.history_start() < imported {
-            let detail = format!(
-                "some of these keys were imported at version {imported}; read the keys again"
-            );
-            return Err(
-                Failure::new(ErrorCode::HistoryGone, detail).with(OLDEST_VERSION, imported.0)
-            );
-        }
-        self.principal.check_history_start(Some(version))
     }
 
     /// Counts authorized accesses for `/v1/top`. Call it once for a request, not for each attempt.
@@ -240,25 +256,23 @@ impl<'a> Scoped<'a> {
         self.engine.recorder.count(&self.principal, accesses);
     }
 
-    pub(crate) fn new_transaction(&self, within: Duration) -> Transaction {
-        let transaction = self.engine.database.begin(within);
-        if self.principal.reads_system_keys() {
-            transaction.read_system_keys();
+    /// Waits until a write of users' keys may begin. Call [`Scoped::finish_write`] when it has
+    /// ended. After an error, nothing has been written.
+    ///
+    /// Leases, locks and interactive transactions do not queue.
+    pub(crate) async fn queue_write(&mut self, write: PendingWrite) -> Result<(), Failure> {
+        let engine = self.engine;
+        if !engine.context.runtime().fault("gateway.admits_all_writes") {
+            self.slot = Some(engine.writes.enter(self.principal.tenant(), write).await?);
         }
-        transaction
+        Ok(())
     }
 
-    /// Waits until a write of users' keys may begin. Keep the slot until the write has ended. After an error, nothing has
-    /// been written.
-    pub(crate) async fn queue_write(
-        &self,
-        write: PendingWrite,
-    ) -> Result<Option<WriteSlot<'a>>, Failure> {
-        let engine = self.engine;
-        if engine.context.runtime().fault("gateway.admits_all_writes") {
-            return Ok(None);
+    /// Gives up the slot in the write queue, if any. Otherwise the write counts as abandoned.
+    pub(crate) fn finish_write(&self) {
+        if let Some(slot) = &self.slot {
+            slot.finish();
         }
-        engine.writes.enter(self.principal.tenant(), write).await.map(Some)
     }
 
     /// Reserves memory for a response with up to `bytes` of keys and values.
@@ -280,5 +294,38 @@ impl<'a> Scoped<'a> {
         reservation.start_deadline();
         reservation.grow_to(bytes).await?;
         Ok(reservation)
+    }
+}
+
+/// Revisions show nothing of any key, so these methods need no grant.
+impl Scoped<'_> {
+    /// Returns the revision of a recent version.
+    pub(crate) async fn last_change(
+        &self,
+        version: Version,
+        within: Duration,
+    ) -> Result<Version, ClientError> {
+        self.database().last_change(version, within).await
+    }
+
+    /// Returns the best revision for a committed version whose last change cannot be read. It may
+    /// be too low, which delays nobody who waits for it. Only a gateway that has never learnt a
+    /// revision returns the version itself.
+    pub(crate) fn estimated_revision(&self, version: Version) -> Version {
+        self.database().known_last_change(version).unwrap_or(version)
+    }
+
+    /// Returns the latest version that is known to have the same keys as a revision.
+    pub(crate) fn latest_equivalent(&self, revision: Version) -> Version {
+        self.database().unchanged_span(revision).map_or(revision, |span| *span.end())
+    }
+
+    /// Runs a commit that changes no user's key, and meanwhile gets the current revision. That is
+    /// `None` if it is late.
+    pub(crate) async fn with_revision<T, E>(
+        &self,
+        commit: impl Future<Output = Result<T, E>>,
+    ) -> Result<(T, Option<Version>), E> {
+        with_revision(self.database(), self.deadline(), commit).await
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use super::engine::Scoped;
 use super::lease_holders::Holder;
+use super::lease_ids::stored_lease_id;
 use crate::access::Owner;
 use crate::errors::failed;
 
@@ -30,11 +31,11 @@ const HOLDER_CHECK_LIMIT: Duration = Duration::from_millis(200);
 
 /// The result of a check of renewals that does not wait for a busy storage. A lease in neither field may be renewed.
 #[derive(Default)]
-pub(crate) struct RenewalCheck {
+pub(super) struct RenewalCheck {
     /// The leases with a key that the caller may not write.
-    pub(crate) refused: BTreeSet<LeaseId>,
+    pub(super) refused: BTreeSet<LeaseId>,
     /// The leases that need [`refused_renewals`].
-    pub(crate) undecided: Vec<LeaseId>,
+    pub(super) undecided: Vec<LeaseId>,
 }
 
 pub(crate) fn ended(id: LeaseId) -> Failure {
@@ -57,6 +58,11 @@ pub(crate) fn authorize_lease(
     id: LeaseId,
 ) -> Result<(), Failure> {
     scoped.principal().may_somewhere(permission)?;
+    // This saves hashing the name of every user for each write of etcd's users.
+    if id == stored_lease_id(None, id.0 as i64) {
+        return Ok(());
+    }
+
     // A user is authenticated only once the topology is known.
     let topology = scoped.database().topology();
     let users = topology.iter().flat_map(|now| Owner::of_users(&now.live.recorded.config.users));
@@ -72,20 +78,39 @@ pub(crate) async fn revoke_lease(scoped: &Scoped<'_>, id: LeaseId) -> Result<(),
     if database.revoke_lease(id, within).await.map_err(failed)? { Ok(()) } else { Err(ended(id)) }
 }
 
-/// Requires that the caller may attach a key to a lease. Its key could otherwise keep another holder from renewing or
-/// revoking that lease. The caller's own lease has no other holder, which saves the read.
-pub(crate) async fn authorize_attachment(scoped: &Scoped<'_>, id: LeaseId) -> Result<(), Failure> {
-    if scoped.principal().owns_lease(id) {
+/// Requires that the caller may attach keys to these leases. Its key could otherwise keep another
+/// holder from renewing or revoking one. The caller's own lease has no other holder, which saves the
+/// read. Each lease is checked once for a request.
+pub(crate) async fn authorize_attachments(
+    scoped: &Scoped<'_>,
+    ids: &[LeaseId],
+) -> Result<(), Failure> {
+    let principal = scoped.principal();
+    if principal.is_unrestricted() {
         return Ok(());
     }
-    Box::pin(authorize_lease_keys(scoped, Permission::Write, &[id])).await
+
+    let mut foreign = Vec::new();
+    for &id in BTreeSet::from_iter(ids) {
+        if !scoped.earlier.lock().attachable.contains(&id) {
+            authorize_lease(scoped, Permission::Write, id)?;
+            if !principal.owns_lease(id) {
+                foreign.push(id);
+            }
+        }
+    }
+    if !foreign.is_empty() {
+        Box::pin(authorize_lease_keys(scoped, Permission::Write, &foreign)).await?;
+    }
+    scoped.earlier.lock().attachable.extend(ids);
+    Ok(())
 }
 
 /// Decides which of the leases the caller may renew.
 ///
 /// A busy storage must not let leases expire. If their keys cannot be read in time, the caller may therefore renew the
 /// leases that it owns or was last allowed to renew.
-pub(crate) async fn check_renewals(
+pub(super) async fn check_renewals(
     scoped: &Scoped<'_>,
     ids: &[LeaseId],
 ) -> Result<RenewalCheck, Failure> {
@@ -103,7 +128,7 @@ pub(crate) async fn check_renewals(
 }
 
 /// Returns those of the leases that the caller may not renew, however long that takes, and remembers the others.
-pub(crate) async fn refused_renewals(
+pub(super) async fn refused_renewals(
     scoped: &Scoped<'_>,
     ids: &[LeaseId],
 ) -> Result<BTreeSet<LeaseId>, Failure> {
@@ -121,21 +146,21 @@ pub(crate) async fn refused_renewals(
 }
 
 /// Notes that the caller has just been granted these leases, which have no keys yet.
-pub(crate) fn remember_holder(scoped: &Scoped<'_>, ids: &[LeaseId]) {
+pub(super) fn remember_holder(scoped: &Scoped<'_>, ids: &[LeaseId]) {
     if let Some(holder) = Holder::of(scoped.principal()) {
         scoped.holders().insert(&holder, ids);
     }
 }
 
 /// Notes that these leases do not exist. The check of a missing lease must not count for a later one with its id.
-pub(crate) fn forget_holder(scoped: &Scoped<'_>, ids: &[LeaseId]) {
+pub(super) fn forget_holder(scoped: &Scoped<'_>, ids: &[LeaseId]) {
     if let Some(holder) = Holder::of(scoped.principal()) {
         scoped.holders().remove(&holder, ids);
     }
 }
 
 /// Requires a permission for every key of these leases.
-pub(crate) async fn authorize_lease_keys(
+pub(super) async fn authorize_lease_keys(
     scoped: &Scoped<'_>,
     permission: Permission,
     ids: &[LeaseId],

@@ -6,58 +6,16 @@
 
 use std::time::Duration;
 
-use futures::TryFutureExt as _;
-use plinth_client::{ClientError, Freshness, RowOptions, RowRead};
+use plinth_client::{ClientError, RowRead};
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, Row, VALUE_LIMIT, Version};
+use plinth_types::{LARGE_VALUE_LIMIT, Row, VALUE_LIMIT};
 
-use super::engine::Scoped;
 use super::memory::{Reservation, UNCOUNTED_BYTES};
 use crate::errors::failed;
 
-/// Authorizes and reads a key at the latest version that `freshness` allows.
-pub(crate) async fn latest(
-    scoped: &Scoped<'_>,
-    key: &Key,
-    freshness: Freshness,
-) -> Result<(RowRead, Reservation), Failure> {
-    scoped.admit_read(&KeyRange::single(key))?;
-
-    // The length is recorded at once, because the wait for memory that follows may fail.
-    let known = scoped.large_keys().entry(key);
-    let read = |value_limit, within| {
-        scoped.database().get_row(key, freshness, value_limit, within).inspect_ok(|found| {
-            known.record(found.row.as_ref().map_or(0, Row::value_bytes));
-        })
-    };
-
-    let mut reservation = scoped.begin_read(0).await?;
-    Ok((read_one(&mut reservation, known.bytes(), read).await?, reservation))
-}
-
-/// Authorizes and reads a key as it was at a version.
-pub(crate) async fn at(
-    scoped: &Scoped<'_>,
-    key: &Key,
-    version: Version,
-) -> Result<(RowRead, Reservation), Failure> {
-    let range = &KeyRange::single(key);
-    scoped.admit_read(range)?;
-    scoped.may_read_at(range, Some(version))?;
-
-    let read = |value_limit, within| async move {
-        let options = RowOptions { limit: 1, value_limit, ..RowOptions::default() };
-        let mut page = scoped.database().rows_as_of(range, version, options, within).await?;
-        Ok(RowRead { version, row: page.rows.pop().map(|found| found.row) })
-    };
-
-    let mut reservation = scoped.begin_read(0).await?;
-    Ok((read_one(&mut reservation, 0, read).await?, reservation))
-}
-
 /// Reads one key with `read`, which takes the limit on its value and the time left. `reservation` must be empty, and
 /// afterwards covers the value. `expected_bytes` is the value's likely length, or 0 if that is unknown or small.
-pub(crate) async fn read_one<F>(
+pub(super) async fn read_one<F>(
     reservation: &mut Reservation,
     expected_bytes: usize,
     read: impl Fn(u32, Duration) -> F,
@@ -96,6 +54,8 @@ mod tests {
 
     use plinth_api::ErrorCode;
     use tokio::time::sleep;
+
+    use plinth_types::Version;
 
     use super::*;
     use crate::core::memory::ResponseBudget;

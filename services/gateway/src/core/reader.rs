@@ -5,13 +5,14 @@ use std::slice;
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_client::{ClientError, RowOptions, RowPage};
+use plinth_api::leases::LeaseId;
+use plinth_client::{ClientError, Freshness, LatestChange, Lease, RowOptions, RowPage, RowRead};
 use plinth_service::Failure;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT, Row, Version};
 
-use super::engine::Scoped;
 use super::memory::{Reservation, UNCOUNTED_BYTES, too_large};
 use super::revisions::{count_at, rows_at};
+use super::view::View;
 use crate::errors::failed;
 
 /// The memory that a row takes in a response beside its key and value.
@@ -26,6 +27,8 @@ const PREFETCHED_BYTES: usize = 4 << 20;
 const FEW_KEYS: usize = 4;
 /// The time limit for counting a range, which may have gigabytes.
 const COUNT_TIME: Duration = Duration::from_secs(60);
+/// How long a read of one key that accepts an old value tries to be strict.
+const STRICT_TIME: Duration = Duration::from_secs(1);
 
 /// The version that a read sees.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +45,14 @@ impl At {
         version
     }
 
+    /// Returns the version if the client has named it.
+    fn named(self) -> Option<Version> {
+        match self {
+            At::Recent(_) => None,
+            At::Past(version) => Some(version),
+        }
+    }
+
     /// A client that named no revision must not be told that it was compacted.
     fn explain(self, error: ClientError) -> ClientError {
         match (self, error) {
@@ -53,9 +64,9 @@ impl At {
     }
 }
 
-/// The reads of one request. Callers must have authorized them.
+/// The reads of one request. They are confined to its view.
 pub(crate) struct Reader<'a> {
-    scoped: &'a Scoped<'a>,
+    view: &'a View<'a>,
     memory: Reservation,
     /// The memory of the results so far.
     kept: usize,
@@ -68,16 +79,20 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) async fn new(scoped: &'a Scoped<'a>) -> Result<Reader<'a>, Failure> {
-        let memory = scoped.reserve(0).await?;
+    pub(crate) async fn new(view: &'a View<'a>) -> Result<Reader<'a>, Failure> {
+        let memory = view.scoped().reserve(0).await?;
         Ok(Reader {
-            scoped,
+            view,
             memory,
             kept: 0,
             known: BTreeMap::new(),
             prefetched: 0,
             limit: usize::MAX,
         })
+    }
+
+    pub(crate) fn view(&self) -> &'a View<'a> {
+        self.view
     }
 
     /// Returns the most memory that the response may take.
@@ -117,21 +132,53 @@ impl<'a> Reader<'a> {
 
     /// Returns the longest value that the next read of one key may return. Most values need no memory, so this does not
     /// wait for any.
-    pub(crate) fn single_value_limit(&mut self) -> u32 {
+    fn single_value_limit(&mut self) -> u32 {
         let has_memory = self.kept == 0
             && self.memory.grow_if_idle(LARGE_VALUE_LIMIT + KEY_LIMIT + ROW_OVERHEAD);
         if has_memory { u32::MAX } else { UNCOUNTED_BYTES as u32 }
     }
 
-    /// Answers later reads of a key from `row`. The caller must make sure that the key does not change between the
-    /// request's recent versions.
-    pub(crate) fn learn(&mut self, key: Key, row: Option<Row>) {
-        self.known.insert(key, row);
+    /// Reads one key together with the latest version, which saves a round trip. Later reads of
+    /// the key at that version need no request.
+    pub(crate) async fn read_with_latest(
+        &mut self,
+        key: &Key,
+        with_value: bool,
+    ) -> Result<LatestChange, Failure> {
+        self.view.check_key(key)?;
+        let scoped = self.view.scoped();
+        let value_limit = if with_value { self.single_value_limit() } else { 0 };
+        let (RowRead { version, row }, freshness) =
+            latest_row(self.view, key, value_limit).await.map_err(failed)?;
+
+        let last_change = match freshness {
+            // The revision must not be older than the key.
+            Freshness::Stale => {
+                let changed = row.as_ref().and_then(|row| row.changed).unwrap_or_default();
+                scoped.estimated_revision(version).max(changed)
+            }
+            _ => match scoped.last_change(version, scoped.deadline()).await {
+                // A recovery has come in between, so the key is read again at a new version.
+                Err(ClientError::TooOld) => return Box::pin(scoped.latest_change()).await,
+                result => result.map_err(failed)?,
+            },
+        };
+
+        self.known.insert(key.clone(), row);
+        Ok(LatestChange { version, last_change })
     }
 
-    /// Returns the row of a key that is known to exist. Its value may be left out.
+    /// Returns the row of a user's key that is known to exist. Its value may be left out.
     pub(crate) fn known_row(&self, key: &Key) -> Option<&Row> {
+        if key.is_system() {
+            return None;
+        }
         self.known.get(key)?.as_ref()
+    }
+
+    /// Returns true if a lease has been [prefetched](Reader::prefetch), and is open.
+    pub(crate) fn knows_open_lease(&self, id: LeaseId) -> bool {
+        matches!(self.known.get(&Lease::record_key(id)), Some(Some(_)))
     }
 
     /// Forgets all other keys, before the request continues at a later version.
@@ -139,14 +186,20 @@ impl<'a> Reader<'a> {
         self.known.retain(|key, _| is_unchanged(key));
     }
 
-    /// Reads several keys with one request, and [learns](Reader::learn) them. A value that is too large for that is read
-    /// when it is needed.
+    /// Reads several keys with one request, and answers later reads from the result. A value that is
+    /// too large for that is read when it is needed. The same request finds out which of `leases`
+    /// are open, which needs no grant. The caller must make sure that the keys do not change between
+    /// the request's recent versions.
     pub(crate) async fn prefetch(
         &mut self,
         mut keys: Vec<Key>,
+        leases: &[LeaseId],
         version: Version,
         with_values: bool,
     ) -> Result<(), Failure> {
+        keys.iter().try_for_each(|key| self.view.check_key(key))?;
+        keys.extend(leases.iter().copied().map(Lease::record_key));
+
         let lacks_value = |row: &Row| {
             with_values && row.is_value_omitted() && row.value_bytes() <= UNCOUNTED_BYTES
         };
@@ -163,8 +216,9 @@ impl<'a> Reader<'a> {
         let budget = budget.min(PREFETCHED_BYTES.saturating_sub(self.prefetched));
         self.grow_to(self.kept + budget).await?;
 
-        let (database, value_limit) = (self.scoped.database(), (budget / keys.len()) as u32);
-        let rows = database.rows_at(&keys, version, value_limit, self.scoped.deadline()).await;
+        let (database, value_limit) = (self.view.database(), (budget / keys.len()) as u32);
+        let rows =
+            database.rows_at(&keys, version, value_limit, self.view.scoped().deadline()).await;
         let rows = rows.map_err(failed)?;
 
         // A small first read is not counted, or a response that shares its values could have to wait for memory.
@@ -194,13 +248,13 @@ impl<'a> Reader<'a> {
 
     /// Saves the next page of a listing from counting `range` again.
     pub(crate) fn remember_count(&self, at: At, range: KeyRange, count: u64) {
-        self.scoped.counts().remember(self.revision(at), range, count);
+        self.view.scoped().counts().remember(self.revision(at), range, count);
     }
 
     /// Returns the revision of a version if it is known. The later pages of a listing name that, and not the version of the
     /// first page.
     fn revision(&self, at: At) -> Version {
-        let span = self.scoped.database().unchanged_span(at.version());
+        let span = self.view.database().unchanged_span(at.version());
         span.map_or(at.version(), |span| *span.start())
     }
 
@@ -211,20 +265,23 @@ impl<'a> Reader<'a> {
         seen: u64,
         rest: &KeyRange,
         at: At,
-    ) -> Result<u64, ClientError> {
-        let database = self.scoped.database();
+    ) -> Result<u64, Failure> {
+        self.view.check(range, at.named())?;
+        self.view.check(rest, None)?;
+
+        let database = self.view.database();
         let count = async |range: &KeyRange| match at {
             At::Recent(version) => database.count_as_of(range, version, COUNT_TIME).await,
             At::Past(revision) => Box::pin(count_at(database, range, revision, COUNT_TIME)).await,
         };
-        let total = match self.scoped.counts().nearest(self.revision(at), range) {
+        let total = match self.view.scoped().counts().nearest(self.revision(at), range) {
             Some((from, known)) if from == range.from => Ok(known),
             Some((from, known)) => count(&KeyRange::new(from, range.from.clone()))
                 .await
                 .map(|skipped| known.saturating_sub(skipped)),
             None => count(rest).await.map(|unseen| seen + unseen),
         };
-        total.map_err(|error| at.explain(error))
+        total.map_err(|error| failed(at.explain(error)))
     }
 
     /// Reads up to `rows` rows from one end of a range. The caller holds `pending` bytes that are not kept yet.
@@ -237,7 +294,9 @@ impl<'a> Reader<'a> {
         with_values: bool,
         pending: usize,
     ) -> Result<RowPage, Failure> {
-        let (database, within) = (self.scoped.database(), self.scoped.deadline());
+        self.view.check(range, at.named())?;
+
+        let (database, within) = (self.view.database(), self.view.scoped().deadline());
         let key = range.as_single();
         if let (Some(key), At::Recent(_)) = (key, at)
             && let Some(row) = self.known.get(key)
@@ -280,6 +339,38 @@ impl<'a> Reader<'a> {
             recent => recent,
         };
         page.map_err(|error| failed(at.explain(error)))
+    }
+}
+
+impl View<'_> {
+    /// Reads one key with its whole value from the history. The caller must have reserved the memory.
+    pub(crate) async fn whole_row(&self, key: &Key, at: At) -> Result<Option<Row>, Failure> {
+        let range = KeyRange::single(key);
+        self.check(&range, at.named())?;
+
+        let options = RowOptions { limit: 1, ..RowOptions::default() };
+        let page =
+            self.database().rows_as_of(&range, at.version(), options, self.scoped().deadline());
+        Ok(page.await.map_err(failed)?.rows.pop().map(|found| found.row))
+    }
+}
+
+/// A `serializable` read of etcd is only milliseconds behind, and clients rely on that. A view that
+/// accepts stale data is therefore strict unless the cluster cannot commit.
+async fn latest_row(
+    view: &View<'_>,
+    key: &Key,
+    value_limit: u32,
+) -> Result<(RowRead, Freshness), ClientError> {
+    let (database, deadline) = (view.database(), view.scoped().deadline());
+    let may_be_stale = view.moment.freshness == Freshness::Stale;
+    let within = if may_be_stale { STRICT_TIME.min(deadline) } else { deadline };
+    match database.get_row(key, Freshness::Strict, value_limit, within).await {
+        Err(ClientError::Unavailable { .. }) if may_be_stale => {
+            let read = Box::pin(database.get_row(key, Freshness::Stale, value_limit, deadline));
+            Ok((read.await?, Freshness::Stale))
+        }
+        read => Ok((read?, Freshness::Strict)),
     }
 }
 

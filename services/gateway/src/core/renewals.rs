@@ -22,7 +22,7 @@ use plinth_api::ErrorCode;
 use plinth_client::{ClientError, Database, Lease, LeaseId, Transaction, Ttl};
 use plinth_runtime::Scope;
 use plinth_service::Failure;
-use plinth_types::{Key, VERSIONS_PER_SECOND, Version};
+use plinth_types::{Key, VERSIONS_PER_SECOND, Version, Versionstamp};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -109,7 +109,7 @@ impl Renewals {
 
     /// Renews leases that the caller has authorized. They wait at most `delay` for others, or have a commit of their own if
     /// that is `None`.
-    pub(crate) async fn renew(
+    pub(super) async fn renew(
         &self,
         ids: Vec<LeaseId>,
         delay: Option<Duration>,
@@ -127,11 +127,9 @@ impl Renewals {
         result.await.map_err(|_| stopping())?
     }
 
-    /// Remembers a lease that `transaction` has granted, so that its first renewal can do without a read too.
-    pub(crate) fn granted(&self, transaction: &Transaction, id: LeaseId, ttl: Ttl) {
-        if let Some(renewed) = transaction.versionstamp() {
-            self.renewer.known().insert(id, Lease { ttl, renewed });
-        }
+    /// Remembers a lease that has been granted, so that its first renewal can do without a read too.
+    pub(super) fn granted(&self, id: LeaseId, ttl: Ttl, renewed: Versionstamp) {
+        self.renewer.known().insert(id, Lease { ttl, renewed });
     }
 }
 
@@ -313,7 +311,7 @@ impl Renewer {
 /// If `since` is a read version that was requested after a renewal arrived, such a lease needs no commit for that renewal: its
 /// TTL begins once a later version is known to be committed, and so after the holder sent its request. Nothing is written, so
 /// no lease can be revived.
-pub(crate) async fn renewed_between(
+pub(super) async fn renewed_between(
     database: &Database,
     ids: &[LeaseId],
     since: Version,

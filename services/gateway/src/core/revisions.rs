@@ -23,11 +23,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 const SEARCHES: usize = 8;
 
 /// Runs a commit or read that changes no user's key, and meanwhile gets the current revision. That is `None` if it is late.
-pub(crate) async fn with_revision<T>(
+pub(super) async fn with_revision<T, E>(
     database: &Database,
     within: Duration,
-    commit: impl Future<Output = Result<T, ClientError>>,
-) -> Result<(T, Option<Version>), ClientError> {
+    commit: impl Future<Output = Result<T, E>>,
+) -> Result<(T, Option<Version>), E> {
     let commit = pin!(commit);
     let latest = Box::pin(database.latest_change(within));
     let (result, latest) = match select(commit, latest).await {
@@ -37,12 +37,6 @@ pub(crate) async fn with_revision<T>(
         Either::Right((latest, commit)) => (commit.await?, latest.ok()),
     };
     Ok((result, latest.map(|it| it.last_change)))
-}
-
-/// Returns the best revision for a committed version whose last change cannot be read. It may be too low, which delays nobody
-/// who waits for it. Only a gateway that has never learnt a revision returns the version itself.
-pub(crate) fn estimated_revision(database: &Database, version: Version) -> Version {
-    database.known_last_change(version).unwrap_or(version)
 }
 
 /// Reads the first rows of a range at a revision.

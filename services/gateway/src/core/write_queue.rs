@@ -21,6 +21,7 @@ mod trend;
 mod window;
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -105,7 +106,7 @@ impl WriteQueue {
     ///
     /// # Errors
     /// `overloaded`, or `not_ready` if no write has committed throughout the wait.
-    pub(crate) async fn enter(
+    pub(super) async fn enter(
         &self,
         tenant: &Tenant,
         write: PendingWrite,
@@ -134,7 +135,13 @@ impl WriteQueue {
             }
         };
         let earlier_delay = delays().0;
-        Ok(WriteSlot { queue: self, work, began_with, earlier_delay, is_finished: false })
+        Ok(WriteSlot {
+            queue: self,
+            work,
+            began_with,
+            earlier_delay,
+            has_ended: AtomicBool::new(false),
+        })
     }
 }
 
@@ -252,26 +259,26 @@ impl Drop for Place<'_> {
 }
 
 /// A write's part of the window. Dropping it means that the client has abandoned the write.
-pub(crate) struct WriteSlot<'a> {
+pub(super) struct WriteSlot<'a> {
     queue: &'a WriteQueue,
     work: u64,
     began_with: Load,
     /// The part of the first of the [`delays`] that preceded the admission.
     earlier_delay: Duration,
-    is_finished: bool,
+    has_ended: AtomicBool,
 }
 
 impl WriteSlot<'_> {
-    /// Reports that the write has run to its end, with any result. A request that needed no slot passes `None`.
-    pub(crate) fn finish(slot: Option<Self>) {
-        if let Some(mut slot) = slot {
-            slot.is_finished = true;
-        }
+    /// Reports that the write has run to its end, with any result. Further calls do nothing.
+    pub(super) fn finish(&self) {
+        self.end(true);
     }
-}
 
-impl Drop for WriteSlot<'_> {
-    fn drop(&mut self) {
+    fn end(&self, is_finished: bool) {
+        if self.has_ended.swap(true, Ordering::Relaxed) {
+            return;
+        }
+
         let (now, (delay, recovery)) = (Instant::now(), delays());
         let delay = delay.saturating_sub(self.earlier_delay);
 
@@ -284,7 +291,7 @@ impl Drop for WriteSlot<'_> {
             }
         } else if delay.is_zero() {
             // The write has not reached its commit.
-        } else if self.is_finished {
+        } else if is_finished {
             scheduler.window.learn(now, self.work, self.began_with, delay);
             scheduler.committed(now);
         } else {
@@ -293,6 +300,12 @@ impl Drop for WriteSlot<'_> {
 
         scheduler.window.end(self.work);
         scheduler.admit_waiters();
+    }
+}
+
+impl Drop for WriteSlot<'_> {
+    fn drop(&mut self) {
+        self.end(false);
     }
 }
 

@@ -1,6 +1,5 @@
 //! One call as its handler sees it, whichever transport carried it.
 
-use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,8 +9,7 @@ use futures::stream::BoxStream;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
 use plinth_api::ErrorCode;
-use plinth_client::Topology;
-use plinth_etcd::{Message, RangeRequest, ResponseHeader, Status};
+use plinth_etcd::{Message, ResponseHeader, Status};
 use plinth_service::{Author, Caller, Context, Failure, KnownUser, Peer, PeerCertificate};
 use plinth_system_config::user_of_etcd_name;
 use tokio::time::Instant;
@@ -21,10 +19,11 @@ use super::server::Server;
 use crate::access::{
     AccessGuard, Credentials, Principal, Purpose, RECENT_CHECK, Tenant, TokenIdentity, is_session,
 };
-use crate::core::admission::WritePermit;
+use crate::core::Topology;
+use crate::core::admission::Demand;
+pub(super) use crate::core::admission::Effect;
 use crate::core::engine::Scoped;
 use crate::core::memory::{Outgoing, Reservation};
-use crate::core::pool::Claim;
 use crate::core::write_queue::PendingWrite;
 
 /// The term in every header. Patroni rejects a member whose term is below one that it has seen, also after a restore.
@@ -41,13 +40,6 @@ const RENEWAL_ROUTE: &str = "/v3/lease/keepalive";
 pub(super) type Requests<T> = BoxStream<'static, Result<T, Error>>;
 /// The server's messages on a stream, polled only as fast as the client reads. An error ends the call.
 pub(super) type Responses<T> = BoxStream<'static, Result<T, Error>>;
-
-/// Whether a step of a call may commit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
-    Read,
-    Write,
-}
 
 /// The caller and options of one call. Cheap to clone, and usable after the client has left.
 #[derive(Clone)]
@@ -74,22 +66,6 @@ struct Inner {
     reservations: Mutex<Vec<Reservation>>,
     /// Only streams and large responses have this.
     outgoing: OnceLock<Arc<Outgoing>>,
-}
-
-/// Access to data for one step of a call. It holds one of the gateway's request permits, so drop it before waiting
-/// for anything but the cluster.
-pub(super) struct Admission<'a> {
-    scoped: Scoped<'a>,
-    _permit: Claim,
-    _write: Option<WritePermit>,
-}
-
-impl<'a> Deref for Admission<'a> {
-    type Target = Scoped<'a>;
-
-    fn deref(&self) -> &Scoped<'a> {
-        &self.scoped
-    }
 }
 
 impl Call {
@@ -155,7 +131,7 @@ impl Call {
     /// Waits for the rate limits of the call's first step, while the call holds no permit and no memory yet.
     pub(super) async fn throttle_in_advance(&self) -> Result<(), Failure> {
         if self.tenant().is_user() {
-            self.pace(self.tenant(), Purpose::Ordinary).await?;
+            self.pace(self.tenant()).await?;
             self.0.is_throttled.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -163,45 +139,58 @@ impl Call {
 
     /// Counts one request of the principal, and waits for its rate limits.
     pub(super) async fn throttle(&self, principal: &Principal) -> Result<(), Failure> {
-        self.pace(principal.tenant(), Purpose::Ordinary).await
+        self.pace(principal.tenant()).await
     }
 
-    async fn pace(&self, tenant: &Tenant, purpose: Purpose) -> Result<(), Failure> {
-        if !tenant.is_user() || self.0.is_throttled.swap(false, Ordering::Relaxed) {
-            return Ok(());
-        }
-        tenant.pace(purpose, self.server().gateway.config().rate_wait(self.timeout())).await
+    async fn pace(&self, tenant: &Tenant) -> Result<(), Failure> {
+        let Some(purpose) = self.unless_throttled(Purpose::Ordinary) else { return Ok(()) };
+        self.server().gateway.engine().admissions().pace(tenant, purpose, self.timeout()).await
     }
 
-    /// Waits for one of the gateway's request permits.
-    pub(super) async fn request_permit(&self) -> Result<Claim, Failure> {
-        self.server().gateway.request_permit(self.tenant(), self.timeout()).await
+    /// Returns `None` for the one step that has waited for its rate limits in advance.
+    fn unless_throttled(&self, purpose: Purpose) -> Option<Purpose> {
+        (!self.0.is_throttled.swap(false, Ordering::Relaxed)).then_some(purpose)
     }
 
-    /// Waits for the tenant's limits and for its share of the gateway's requests, and then authenticates the caller.
-    pub(super) async fn admit(&self, effect: Effect) -> Result<Admission<'_>, Error> {
-        self.pace(self.tenant(), Purpose::Ordinary).await?;
-        let permit = self.request_permit().await?;
-        let (scoped, write) = self.begin_step(effect).await?;
-        Ok(Admission { scoped, _permit: permit, _write: write })
+    fn demand(&self, purpose: Purpose, effect: Effect) -> Demand {
+        // Other clients may hold all permits, and renewals wait in a bounded queue of their own.
+        let needs_permit = purpose == Purpose::Ordinary;
+        let purpose = self.unless_throttled(purpose);
+        Demand { purpose, effect, needs_permit, timeout: self.timeout() }
     }
 
-    /// As [`Call::admit`], for a Range. A standby serves one that is `serializable`.
-    pub(super) async fn admit_range(&self, request: &RangeRequest) -> Result<Admission<'_>, Error> {
-        let mut admission = self.admit(Effect::Read).await?;
-        if request.serializable {
-            admission.scoped.accept_stale_data();
-        }
-        Ok(admission)
+    /// Admits one step of the call, and then authenticates the caller. The result holds one of the
+    /// gateway's request permits, so drop it before waiting for anything but the cluster.
+    pub(super) async fn admit(&self, effect: Effect) -> Result<Scoped<'_>, Error> {
+        self.begin_step(self.demand(Purpose::Ordinary, effect)).await
+    }
+
+    /// As [`Call::admit`], for a renewal of leases, which holds no permit.
+    pub(super) async fn admit_renewal(&self, effect: Effect) -> Result<Scoped<'_>, Error> {
+        self.begin_step(self.demand(Purpose::Renewal, effect)).await
+    }
+
+    /// Checks the caller again for a further part of a long response.
+    pub(super) async fn admit_continuation(&self) -> Result<Scoped<'_>, Error> {
+        self.begin_step(Demand::CONTINUATION).await
+    }
+
+    async fn begin_step(&self, demand: Demand) -> Result<Scoped<'_>, Error> {
+        let engine = self.server().gateway.engine();
+        let admission = engine.admissions().admit(self.tenant(), demand).await?;
+        let principal = self.authenticate().await?;
+        self.access_guard().admit(&principal);
+        Ok(engine.scoped(admission, principal))
     }
 
     /// As [`Call::admit`], with the rule of [`Call::authenticate_monitor`].
-    pub(super) async fn admit_monitor(&self) -> Result<Admission<'_>, Error> {
-        let gateway = &self.server().gateway;
+    pub(super) async fn admit_monitor(&self) -> Result<Scoped<'_>, Error> {
+        let engine = self.server().gateway.engine();
         let principal = self.authenticate_monitor().await?;
-        self.throttle(&principal).await?;
-        let permit = self.request_permit().await?;
-        Ok(Admission { scoped: gateway.engine().scoped(principal), _permit: permit, _write: None })
+        let tenant = if principal.tenant().is_user() { principal.tenant() } else { self.tenant() };
+        let demand = self.demand(Purpose::Ordinary, Effect::Read);
+        let admission = engine.admissions().admit(tenant, demand).await?;
+        Ok(engine.scoped(admission, principal))
     }
 
     /// Authenticates a call that only shows the cluster's state. As in etcd, any user may make it, and so may the holder of
@@ -216,27 +205,6 @@ impl Call {
             }
             result => result,
         }
-    }
-
-    /// As [`Call::admit`], for a renewal of leases, which waits in a bounded queue of its own.
-    pub(super) async fn admit_without_permit(
-        &self,
-        effect: Effect,
-    ) -> Result<(Scoped<'_>, Option<WritePermit>), Error> {
-        self.pace(self.tenant(), Purpose::Renewal).await?;
-        self.begin_step(effect).await
-    }
-
-    /// Call this after the waits. They can outlast the second within which a gateway must obey a revocation or a fence.
-    async fn begin_step(&self, effect: Effect) -> Result<(Scoped<'_>, Option<WritePermit>), Error> {
-        let gateway = &self.server().gateway;
-        let write = match effect {
-            Effect::Read => None,
-            Effect::Write => Some(gateway.write_gate().enter().ok_or(Status::STOPPED)?),
-        };
-        let principal = self.authenticate().await?;
-        self.access_guard().admit(&principal);
-        Ok((gateway.engine().scoped(principal), write))
     }
 
     /// Describes a request of this call to the gateway's queue of writes.

@@ -25,7 +25,6 @@ use super::convert::etcd_revision;
 use super::error::Error;
 use super::server::{Server, member_id};
 use crate::cluster::{Alarm, EtcdSurvey};
-use crate::core::revisions::estimated_revision;
 use crate::errors::{failed, unfinished_import};
 
 /// The time limit for reading the revision, if that needs a storage. Status must respond while none does.
@@ -65,14 +64,13 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
         status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
 
-    let database = admission.database();
     let revision = match server.gateway.standby().last_standby_status() {
         Some(standby) => {
             status.errors.push("plinth: this cluster is a standby".to_owned());
             standby.point.unwrap_or_default().version
         }
-        None => (database.last_change(version, REVISION_TIMEOUT).await)
-            .unwrap_or_else(|_| estimated_revision(database, version)),
+        None => (admission.last_change(version, REVISION_TIMEOUT).await)
+            .unwrap_or_else(|_| admission.estimated_revision(version)),
     };
 
     let (members, observer) = (&server.members, server.gateway.observer());

@@ -2,13 +2,14 @@
 
 use http::StatusCode;
 use plinth_api::ErrorCode;
-use plinth_client::ClientError;
 use plinth_etcd::{Code, Status};
 use plinth_service::Failure;
 
 use crate::activity::RequestError;
+use crate::core::ClientError;
+use crate::core::admission::Refusal;
 use crate::core::locks::follow::WaitError;
-use crate::errors::failed;
+use crate::errors::{BodyError, failed};
 
 /// The error of a call of etcd's API.
 #[derive(Clone, Debug)]
@@ -111,6 +112,21 @@ impl RequestError for Error {
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Error {
         failed(error).into()
+    }
+}
+
+impl From<BodyError> for Error {
+    fn from(error: BodyError) -> Error {
+        Failure::from(error).into()
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Error {
+        match refusal {
+            Refusal::Stopping => Status::STOPPED.into(),
+            Refusal::Limit(failure) => failure.into(),
+        }
     }
 }
 

@@ -9,18 +9,18 @@
 use futures::{StreamExt as _, stream};
 use plinth_api::storage::{READ_RANGE_ROWS, RangeContent, RangeRead, RangeRowsRequest};
 use plinth_api::{ErrorCode, Target};
-use plinth_client::{LatestChange, Topology};
 use plinth_etcd::{HashKvRequest, HashKvResponse, HashRequest, HashResponse, Status};
 use plinth_service::Failure;
 use plinth_system_config::Service;
 use plinth_types::{KEY_LIMIT, KeyRange, KeyRow, LARGE_VALUE_LIMIT, NodeId, Tag, Version};
 
-use super::call::{Admission, Call, Effect};
+use super::call::{Call, Effect};
 use super::convert::{etcd_revision, requested_version};
 use super::error::Error;
-use super::kv::compaction::compaction_floor;
 use super::patience::patiently;
+use crate::core::engine::Scoped;
 use crate::core::reader::{PAGE_ROWS, ROW_OVERHEAD};
+use crate::core::{LatestChange, Topology};
 
 /// The shards that one call reads at a time.
 const CONCURRENT_SHARDS: usize = 4;
@@ -38,7 +38,7 @@ pub(super) async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse, Er
 pub(super) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvResponse, Error> {
     let scoped = authorize(call).await?;
     let LatestChange { version: latest, last_change } = scoped.latest_change().await?;
-    let floor = compaction_floor(&scoped, latest).await?;
+    let floor = scoped.compaction_floor(latest).await?;
     let topology = scoped.topology().await?;
     drop(scoped);
 
@@ -73,7 +73,7 @@ pub(super) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashK
 }
 
 /// A hash reveals something about every key. It may take minutes, so each page checks the caller again.
-async fn authorize(call: &Call) -> Result<Admission<'_>, Error> {
+async fn authorize(call: &Call) -> Result<Scoped<'_>, Error> {
     let scoped = call.admit(Effect::Read).await?;
     scoped.principal().may_copy_everything()?;
     Ok(scoped)

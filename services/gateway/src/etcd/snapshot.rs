@@ -20,7 +20,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use plinth_api::ErrorCode;
 use plinth_api::common::DiskSpace;
 use plinth_api::import::{SkippedKeys, check_tenant_key, check_tenant_roles, neighbours_keys};
-use plinth_client::{Lease, LeaseId, RowPage, StoredClock};
+use plinth_api::leases::LeaseId;
 use plinth_etcd::{Code, KeyValue, SnapshotRequest, SnapshotResponse, Status};
 use plinth_etcd_snapshot::{Accounts, Builder, Encoder, Scratch};
 use plinth_runtime::Runtime;
@@ -36,6 +36,8 @@ use super::call::{Call, Effect, Responses};
 use super::convert::{etcd_key_range, etcd_key_value, etcd_revision};
 use super::error::Error;
 use super::patience::patiently;
+use crate::core::RowPage;
+use crate::core::copy::{LeaseClock, LeaseCursor, LeasePage};
 use crate::core::lease_ids::{etcd_lease_id, is_etcd_lease};
 use crate::core::reader::{At, PAGE_ROWS, Reader};
 use crate::errors::IMPORT_REMEDY;
@@ -178,13 +180,14 @@ async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<Prepared, Error> {
 }
 
 async fn choose_version(job: &Job) -> Result<Version, Error> {
-    let scoped = job.authorize().await?;
+    let copier = job.authorize().await?;
+    let scoped = copier.scoped();
     let version = scoped.read_version().await?;
 
     // Such a file would look valid, but lack keys and leases.
     let keys = KeyRange::of_prefix(&job.prefix);
     if let Some(ImportRow { id, prefix, .. }) =
-        job.gateway.imports().unfinished(&scoped, version).await?
+        job.gateway.imports().unfinished(scoped, version).await?
         && imported_keys(prefix.as_ref()).intersection(&keys).is_some()
     {
         return Err(refusal(&format!("the import {id:?} has not finished; {IMPORT_REMEDY}")));
@@ -222,7 +225,7 @@ async fn read_accounts(job: &Job) -> Result<Accounts, Error> {
     // The principal must not be older than the configuration, or it could get hashes that it may no longer see.
     let gateway = &job.gateway;
     let topology = gateway.gatekeeper().topology(gateway.config().deadline).await?;
-    let principal = job.authorize().await?.principal().clone();
+    let principal = job.authorize().await?.scoped().principal().clone();
     let saver = job.saver(&principal).await?;
 
     // A cluster that only requires certificates corresponds to etcd's `--client-cert-auth`, which no snapshot carries.
@@ -300,8 +303,9 @@ async fn read_keys(job: &Job, range: &KeyRange, version: Version) -> Result<RowP
         sleep(SLOW_PAGE).await;
     }
 
-    let scoped = job.authorize().await?;
-    let mut reader = Reader::new(&scoped).await?;
+    let copier = job.authorize().await?;
+    let view = copier.view();
+    let mut reader = Reader::new(&view).await?;
 
     let page = reader.page(range, At::Past(version), PAGE_ROWS, false, true, 0).await;
     page.map_err(|failure| match failure.0.code {
@@ -327,99 +331,49 @@ async fn copy_leases(
     selection: Option<&BTreeSet<LeaseId>>,
     mut spool: Spool,
 ) -> Result<Spool, Error> {
-    let [records, _] = Lease::rows_of(&[]);
-    let (mut rest, mut view) = (Some(records), LeaseView::at(job, version).await.ok());
+    let mut rest = Some(LeaseCursor::first());
+    let mut clock = match job.authorize().await {
+        Ok(copier) => copier.lease_clock(version).await.ok(),
+        Err(_) => None,
+    };
 
-    while let Some(range) = rest {
+    while let Some(cursor) = rest {
         let mut page = None;
-        if let Some(view) = &view {
-            page = view.read(job, &range, selection).await.ok();
+        if let Some(clock) = &clock
+            && let Ok(copier) = job.authorize().await
+        {
+            page = copier.leases(clock, &cursor, selection).await.ok();
         }
 
         // A lasting error shows again here.
         let LeasePage { ttls, unread } = if let Some(page) = page {
             page
         } else {
-            let (later, page) = patiently(|| async {
-                let later =
-                    LeaseView::at(job, job.authorize().await?.read_version().await?).await?;
-                let page = later.read(job, &range, selection).await?;
-                Ok((later, page))
-            })
-            .await?;
-            view = Some(later);
+            let (later, page) = patiently(|| latest_leases(job, &cursor, selection)).await?;
+            clock = Some(later);
             page
         };
 
-        spool = spool
-            .add(move |builder| {
-                ttls.into_iter().try_for_each(|(id, ttl)| builder.add_lease(id, ttl))
+        let adding = spool.add(move |builder| {
+            ttls.into_iter().try_for_each(|(id, ttl)| {
+                builder.add_lease(lease_id(id), ttl.seconds().cast_signed())
             })
-            .await?;
+        });
+        spool = adding.await?;
         rest = unread;
     }
     Ok(spool)
 }
 
-/// The leases at a recent version.
-struct LeaseView {
-    version: Version,
-    clock: StoredClock,
-}
-
-struct LeasePage {
-    /// Each lease's id and TTL in etcd.
-    ttls: Vec<(i64, i64)>,
-    unread: Option<KeyRange>,
-}
-
-impl LeaseView {
-    async fn at(job: &Job, version: Version) -> Result<LeaseView, Error> {
-        let (mut rows, mut rest) = (Vec::new(), Some(StoredClock::rows()));
-        while let Some(range) = rest {
-            let page = read_system_rows(job, &range, version).await?;
-            rows.extend(page.rows.into_iter().map(|it| (it.key, it.row.value)));
-            rest = page.rest;
-        }
-        Ok(LeaseView { version, clock: job.authorize().await?.database().lease_clock(&rows) })
-    }
-
-    async fn read(
-        &self,
-        job: &Job,
-        records: &KeyRange,
-        selection: Option<&BTreeSet<LeaseId>>,
-    ) -> Result<LeasePage, Error> {
-        let page = read_system_rows(job, records, self.version).await?;
-        let (mut ttls, mut native) = (Vec::new(), Vec::new());
-        for KeyRow { key, row } in &page.rows {
-            let id = Lease::id_in(key.as_bytes()).ok_or(Status::CORRUPT)?;
-            if selection.is_some_and(|selected| !selected.contains(&id)) {
-                continue;
-            }
-            if is_etcd_lease(id) {
-                let ttl = Lease::full_ttl(&row.value).ok_or(Status::CORRUPT)?;
-                ttls.push((lease_id(id), ttl.seconds().cast_signed()));
-            } else {
-                native.push((id, Lease::from_value(&row.value).ok_or(Status::CORRUPT)?));
-            }
-        }
-
-        // Nobody can renew a lease of the HTTP API in etcd, so the time that it has left becomes its TTL.
-        let scoped = job.authorize().await?;
-        let latest =
-            scoped.database().last_renewals(&native, self.version, scoped.deadline()).await?;
-        for ((id, _), lease) in native.into_iter().zip(latest) {
-            let left = self.clock.time_left(&lease.to_value());
-            ttls.push((lease_id(id), left.seconds().cast_signed()));
-        }
-        Ok(LeasePage { ttls, unread: page.rest })
-    }
-}
-
-async fn read_system_rows(job: &Job, range: &KeyRange, version: Version) -> Result<RowPage, Error> {
-    let scoped = job.authorize().await?;
-    Ok(scoped.database().scan_rows(range, version, PAGE_ROWS, scoped.deadline()).await?)
+async fn latest_leases(
+    job: &Job,
+    cursor: &LeaseCursor,
+    selection: Option<&BTreeSet<LeaseId>>,
+) -> Result<(LeaseClock, LeasePage), Error> {
+    let copier = job.authorize().await?;
+    let clock = copier.lease_clock(copier.scoped().read_version().await?).await?;
+    let page = copier.leases(&clock, cursor, selection).await?;
+    Ok((clock, page))
 }
 
 /// A builder with its disk.

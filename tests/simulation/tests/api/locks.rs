@@ -485,3 +485,33 @@ fn a_stream_of_holders_reports_an_outage_before_a_waiter_gives_up_and_then_recov
     });
     result.expect("the streams");
 }
+
+#[test]
+fn a_user_beyond_its_rate_keeps_and_replaces_its_leader_but_stores_nothing_else() {
+    let result = simulate(1, None, async |bed| {
+        let user = bed.add_user("jobs", "job", &["read", "write", "watch"]).await;
+        let ada = grant(&user, 600).await;
+        let bert = grant(&user, 600).await;
+        let cleo = grant(&user, 600).await;
+        let first = token(&acquire(&user, &ada, "ada", "0s").await);
+        assert_eq!(acquire(&user, &bert, "bert", "0s").await.status, 409);
+
+        // One read exceeds the limit for 30 s.
+        user.send(&format!("PUT /v1/keys/jobdata {}", "x".repeat(50_000))).await.json();
+        bed.service.until(200, r#"PATCH /v1/users/jobs {"bytes_per_second":1000}"#).await;
+        user.until(429, "GET /v1/keys/jobdata").await;
+
+        assert_eq!(token(&acquire(&user, &ada, "ada", "0s").await), first);
+        assert_eq!(acquire(&user, &ada, "another value", "0s").await.status, 429);
+        assert_eq!(acquire(&user, &cleo, "cleo", "0s").await.status, 429);
+
+        // A request that is waiting at the release takes over in a later step.
+        let mut waiting = Box::pin(acquire(&user, &bert, "bert", "20s"));
+        assert!(timeout(SECOND, &mut waiting).await.is_err());
+        revoke(&bed.service, &ada).await;
+        assert!(token(&waiting.await) > first);
+        assert_eq!(user.send("GET /v1/keys/jobdata").await.status, 429);
+        Ok(())
+    });
+    result.expect("a leader");
+}

@@ -72,32 +72,23 @@ fn records_without_an_owner_keep_working_within_the_callers_grants() {
 }
 
 #[test]
-fn leases_and_idempotency_keys_count_towards_the_quota() {
+fn leases_count_towards_the_quota() {
     let result = simulate(3, None, async |bed| {
-        let (a, b) = two_users(bed).await;
-        let grant = r#"POST /v1/leases {"ttl":"1h"}"#;
-        for number in 0..12 {
-            a.send(grant).await.json();
-            b.with("idempotency-key", &number.to_string()).send("PUT /v1/keys/b/k v").await.json();
+        let (a, _) = two_users(bed).await;
+        for _ in 0..12 {
+            a.send(r#"POST /v1/leases {"ttl":"1h"}"#).await.json();
         }
-        for (name, user, rows) in [("a", &a, "leases"), ("b", &b, "idempotency keys")] {
-            bed.service
-                .until(200, &format!(r#"PATCH /v1/users/{name} {{"storage_bytes":400}}"#))
-                .await;
-            // Repeated grants would fill the quota by themselves.
-            let refusal = user.until(413, grant).await.body;
-            assert!(!refusal.contains(&format!(" 0 in {rows}")), "{refusal}");
-            assert_eq!(user.send(&format!("PUT /v1/keys/{name}/new v")).await.status, 413);
-            user.with("idempotency-key", "removal")
-                .send(&format!("DELETE /v1/keys/{name}/k"))
-                .await
-                .json();
+        bed.service.until(200, r#"PATCH /v1/users/a {"storage_bytes":400}"#).await;
+
+        // The write passes until the gateway knows the quota, and must not fill it.
+        let large = format!("PUT /v1/keys/a/large {}", "x".repeat(5_000));
+        while a.send(&large).await.status != 413 {
+            a.send("DELETE /v1/keys/a/large").await.json();
         }
-        assert_eq!(
-            b.with("idempotency-key", "0").send("PUT /v1/keys/b/k v").await.status,
-            200,
-            "a retry"
-        );
+        let refusal = a.send("PUT /v1/keys/a/new v").await;
+        assert_eq!(refusal.status, 413);
+        assert!(refusal.body.contains("has reached"), "{refusal:?}");
+        assert!(refusal.body.contains("with 0 in keys"), "{refusal:?}");
         Ok(())
     });
     result.expect("quotas");

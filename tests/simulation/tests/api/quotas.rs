@@ -190,6 +190,73 @@ fn overwrites_of_many_times_the_quota_are_never_refused() {
 }
 
 #[test]
+fn a_full_user_replaces_its_leader_through_both_apis() {
+    let result = simulate(6, None, async |bed| {
+        let acme = tenant(bed, 40_000).await;
+        let grant = async || acme.send(r#"POST /v1/leases {"ttl":"1h"}"#).await.field("lease");
+        let acquire = async |lease: &str| {
+            let body = json!({"lease": lease});
+            acme.send(&format!("POST /v1/locks/acme/leader?wait=0s {body}")).await.status
+        };
+        let revoke =
+            async |lease: &str| acme.send(&format!("DELETE /v1/leases/{lease}")).await.json();
+
+        let first = grant().await;
+        let second = grant().await;
+        assert_eq!(acquire(&first).await, 200);
+        assert_eq!(acquire(&second).await, 409);
+        assert_eq!(put(&acme, "large", 50_000).await, 200);
+        assert_eq!(put(&acme, "next", 1).await, 413);
+
+        revoke(&first).await;
+        assert_eq!(acquire(&second).await, 200, "the waiting candidate");
+        revoke(&second).await;
+        assert_eq!(acquire(&grant().await).await, 200, "a new candidate");
+
+        // The name is `acme/vote`.
+        let lease = acme.etcd().send(r#"POST /v3/lease/grant {"TTL":3600}"#).await.field("ID");
+        let lock = json!({"name": "YWNtZS92b3Rl", "lease": lease});
+        acme.etcd().send(&format!("POST /v3/lock/lock {lock}")).await.json();
+
+        assert_eq!(put(&acme, "cached?ttl=1h", 5_000).await, 413, "a lease is no way around");
+        assert_eq!(put(&acme, "next", 1).await, 413);
+        Ok(())
+    });
+    result.expect("a leader");
+}
+
+#[test]
+fn idempotency_keys_have_an_allowance_of_their_own() {
+    let result = simulate(7, None, async |bed| {
+        // The allowance is 50 kB, or about 300 records.
+        let acme = tenant(bed, 500).await;
+        let named = |id: usize| acme.with("idempotency-key", &id.to_string());
+
+        let mut written = 0;
+        let refusal = loop {
+            let reply = named(written).send("PUT /v1/keys/acme/beat v").await;
+            if reply.status != 200 {
+                break reply;
+            }
+            written += 1;
+            assert!(written < 1_000, "the records have no bound");
+        };
+        assert!(written > 200, "{written}: {refusal:?}");
+        assert!(refusal.body.contains("send new requests without one"), "{refusal:?}");
+
+        assert_eq!(put(&acme, "new", 1).await, 200, "the user is not full");
+        let reused = named(0).send("PUT /v1/keys/acme/beat other").await;
+        assert!(reused.body.contains("idempotency_mismatch"), "{reused:?}");
+        named(0).send("PUT /v1/keys/acme/beat v").await.json();
+        named(2_000).send(r#"POST /v1/transactions {"reads":[{"key":"acme/beat"}]}"#).await.json();
+        named(2_001).send(r#"POST /v1/leases {"ttl":"1h"}"#).await.json();
+        named(2_002).send("DELETE /v1/keys/acme/beat").await.json();
+        Ok(())
+    });
+    result.expect("a bound that leaves the data alone");
+}
+
+#[test]
 fn everyone_sees_that_a_user_is_full_but_only_administrators_see_who() {
     let is_reported = |status: &Value| status["findings"].to_string().contains("quota_reached");
     let result = simulate(4, None, async move |bed| {

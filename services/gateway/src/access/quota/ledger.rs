@@ -6,6 +6,9 @@
 //!
 //! A second margin, the *grace*, lets a full user add a little to existing values. Kubernetes marks an object before it
 //! deletes it, and could otherwise never free any space.
+//!
+//! A full user may also make small writes that end with a lease, up to a *ceiling* above both
+//! margins. It could otherwise not replace a leader, which may be the one that frees space.
 
 use std::time::Duration;
 
@@ -18,6 +21,9 @@ const MIN_MARGIN_BYTES: u64 = 3 << 19;
 const SMALL_BYTES: u64 = 4 << 10;
 /// The largest growth that may use the other half. Updates of an object's status thus leave space for marks of deletion.
 const TINY_BYTES: u64 = 256;
+/// The ceiling for leased writes is this part of the margin above the grace. Between measurements,
+/// a gateway admits the same part of its share.
+const LEASED_DIVISOR: u64 = 4;
 
 /// A measurement is *recent* for this time, and for about ten times as long as reading its rows takes.
 const RECENT: Duration = Duration::from_millis(250);
@@ -37,12 +43,11 @@ const WHILE_FAR: Duration = Duration::from_secs(300);
 pub(crate) struct Stored {
     pub(crate) keys: u64,
     pub(crate) leases: u64,
-    pub(crate) idempotency_keys: u64,
 }
 
 impl Stored {
     pub(crate) const fn total(self) -> u64 {
-        self.keys + self.leases + self.idempotency_keys
+        self.keys + self.leases
     }
 }
 
@@ -61,12 +66,15 @@ pub(crate) struct Growth {
     pub(crate) bytes: u64,
     /// False if the write changes only keys that exist.
     pub(crate) creates: bool,
+    /// The part of `bytes` that is removed when a lease ends.
+    pub(crate) leased_bytes: u64,
 }
 
 impl Growth {
-    pub(crate) const fn include(&mut self, other: Growth) {
+    pub(super) const fn include(&mut self, other: Growth) {
         self.bytes += other.bytes;
         self.creates |= other.creates;
+        self.leased_bytes += other.leased_bytes;
     }
 }
 
@@ -216,6 +224,12 @@ impl Ledger {
             return self.admit(bytes);
         }
 
+        let is_leased = growth.leased_bytes == bytes && bytes <= SMALL_BYTES;
+        if self.is_full() && is_leased && last.stored.total() < self.leased_ceiling() {
+            let fits = self.unmeasured() < share / LEASED_DIVISOR;
+            return if fits { self.admit(bytes) } else { Verdict::Wait };
+        }
+
         // The user may have deleted keys since an older measurement.
         let is_current = last.began >= asked;
         if self.is_full() || bytes > self.free().saturating_add(self.margin()) {
@@ -228,6 +242,14 @@ impl Ledger {
             return self.admit(bytes);
         }
         Verdict::Wait
+    }
+
+    /// Returns the total up to which a full user may make small leased writes. The ceiling is above
+    /// all that its other writes can reach, and takes no account of earlier holders of a lock.
+    fn leased_ceiling(&self) -> u64 {
+        let margin = self.margin();
+        let full = self.limit.saturating_add(margin).max(self.lowest_bytes);
+        full.saturating_add(margin + margin / LEASED_DIVISOR)
     }
 
     const fn admit(&mut self, bytes: u64) -> Verdict {
@@ -345,7 +367,12 @@ mod tests {
         let mut stored = 0;
         let mut fill = |bytes, creates| {
             for ledger in &mut ledgers {
-                while write(ledger, &mut stored, Growth { bytes, creates }, &mut now) {}
+                while write(
+                    ledger,
+                    &mut stored,
+                    Growth { bytes, creates, leased_bytes: 0 },
+                    &mut now,
+                ) {}
             }
             stored
         };
@@ -361,11 +388,34 @@ mod tests {
     }
 
     #[test]
+    fn small_leased_writes_outlast_the_grace_and_add_at_most_a_fifth() {
+        let mut now = Instant::now();
+        let mut ledgers = [0; 3].map(|_| Ledger::new(100 * MB));
+        ledgers.iter_mut().for_each(|ledger| measure(ledger, 0, now));
+
+        let mut stored = 0;
+        let mut fill = |bytes, creates, leased_bytes| {
+            let growth = Growth { bytes, creates, leased_bytes };
+            for ledger in &mut ledgers {
+                while write(ledger, &mut stored, growth, &mut now) {}
+            }
+            stored
+        };
+        fill(50_000, true, 0);
+        let after_grace = fill(TINY_BYTES, false, 0);
+        assert_eq!(fill(SMALL_BYTES + 1, true, SMALL_BYTES + 1), after_grace);
+        assert_eq!(fill(300, true, 299), after_grace);
+
+        let after_leases = fill(SMALL_BYTES, true, SMALL_BYTES);
+        assert!(after_grace + MB < after_leases && after_leases <= 120 * MB, "{after_leases}");
+    }
+
+    #[test]
     fn a_value_that_grows_and_shrinks_far_above_the_quota_is_never_refused() {
         let mut now = Instant::now();
         let mut ledger = Ledger::new(MB);
         for _ in 0..1_000 {
-            let growth = Growth { bytes: SMALL_BYTES, creates: false };
+            let growth = Growth { bytes: SMALL_BYTES, creates: false, leased_bytes: 0 };
             assert!(write(&mut ledger, &mut (50 * MB), growth, &mut now));
         }
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use plinth_client::{ClientError, Database, Lease, Row, RowOptions};
+use plinth_client::{ClientError, Database, Row, RowOptions};
 use plinth_system_config::{Permission, Rights, SystemConfig};
-use plinth_types::{Key, KeyRange, LeaseId, ServiceRef, UserName, Version};
+use plinth_types::{Key, KeyRange, ServiceRef, UserName, Version};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,27 +25,48 @@ const PAGE_BYTES: usize = 1 << 20;
 const CONCURRENT_PAGES: usize = 4;
 /// The ranges that a gateway estimates at a time, for all reports together.
 const CONCURRENT_ESTIMATES: usize = 16;
+/// Idempotency records may take this multiple of a user's quota.
+const RECORDS_PER_QUOTA: u64 = 100;
+/// They may take more than this only if the quota itself is larger.
+const MAX_RECORD_BYTES: u64 = 1_000_000_000;
 
-/// A user's quota, and the rows that count towards it.
+/// A limit, and the rows that count towards it. Measurements and charges both follow these terms.
 #[derive(PartialEq, Eq)]
 pub(super) struct Terms {
     pub(super) limit: u64,
     keys: Vec<KeyRange>,
     leases: Vec<KeyRange>,
-    idempotency_keys: Vec<KeyRange>,
 }
 
 impl Terms {
-    /// Returns `None` unless the user exists and has a quota.
-    pub(super) fn of(config: &SystemConfig<ServiceRef>, name: &UserName) -> Option<Terms> {
+    /// Returns the terms for a user's data and for its idempotency records, or `None` unless the
+    /// user exists and has a quota.
+    pub(super) fn of(config: &SystemConfig<ServiceRef>, name: &UserName) -> Option<[Terms; 2]> {
         let user = config.users.get(name)?;
         let owner = Owner::of(name, user);
-        Some(Terms {
-            limit: config.storage_quota(user)?,
+        let limit = config.storage_quota(user)?;
+
+        let data = Terms {
+            limit,
             keys: Vec::from_iter(Rights::of(user, &config.roles).keys(Permission::Write)),
             leases: owner.lease_rows(),
-            idempotency_keys: vec![owner.idempotency_rows()],
-        })
+        };
+        let records = Terms {
+            limit: limit.saturating_mul(RECORDS_PER_QUOTA).min(MAX_RECORD_BYTES).max(limit),
+            keys: vec![owner.idempotency_rows()],
+            leases: Vec::new(),
+        };
+        Some([data, records])
+    }
+
+    /// Returns true if a row counts towards the limit.
+    pub(super) fn counts(&self, key: &Key) -> bool {
+        self.is_lease_row(key) || self.keys.iter().any(|range| range.contains(key.as_bytes()))
+    }
+
+    /// Returns true for the record of one of the user's leases, and for the rows of its key list.
+    pub(super) fn is_lease_row(&self, key: &Key) -> bool {
+        self.leases.iter().any(|range| range.contains(key.as_bytes()))
     }
 }
 
@@ -53,48 +74,38 @@ impl Terms {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PutKind {
     Replace,
-    /// Replaces the value, and adds the key to a lease's list. The id is `None` for a new lease.
-    Leased(Option<LeaseId>),
     Append,
     /// The key is new, because the commit completes it.
     Create,
 }
 
-/// A write that stores a value.
+/// A write that stores a row, of a user or of the system.
 #[derive(Clone, Debug)]
 pub(crate) struct Put {
     pub(crate) key: Key,
     pub(crate) value_bytes: usize,
     pub(crate) kind: PutKind,
+    /// True if the row is removed when a lease ends.
+    pub(crate) is_leased: bool,
 }
 
 impl Put {
     pub(super) fn bytes(&self) -> u64 {
-        (self.key.0.len() + self.value_bytes + self.listed_bytes(None)) as u64
+        (self.key.0.len() + self.value_bytes) as u64
     }
 
-    /// Returns the bytes that the write adds to a lease's list, if the key has `old_lease` at present.
-    fn listed_bytes(&self, old_lease: Option<LeaseId>) -> usize {
-        match self.kind {
-            PutKind::Leased(lease) if lease.is_none() || lease != old_lease => {
-                Lease::listed_bytes(self.key.0.len())
-            }
-            _ => 0,
-        }
-    }
-
-    /// Returns the growth if the key's present value has `old_bytes` and `old_lease`.
-    fn growth(&self, old_bytes: Option<usize>, old_lease: Option<LeaseId>) -> Growth {
-        let added = match (self.kind, old_bytes) {
-            (PutKind::Replace | PutKind::Leased(_), Some(old_bytes)) => {
-                (self.value_bytes + self.listed_bytes(old_lease)).saturating_sub(old_bytes)
-            }
-            (PutKind::Append, Some(_)) => self.value_bytes,
-            (PutKind::Create, _) | (_, None) => {
-                return Growth { bytes: self.bytes(), creates: true };
-            }
+    /// Returns the growth if the key's present value has `old_bytes`.
+    fn growth(&self, old_bytes: Option<usize>) -> Growth {
+        let (bytes, is_new) = match (self.kind, old_bytes) {
+            (PutKind::Replace, Some(old)) => (self.value_bytes.saturating_sub(old) as u64, false),
+            (PutKind::Append, Some(_)) => (self.value_bytes as u64, false),
+            (PutKind::Create, _) | (_, None) => (self.bytes(), true),
         };
-        Growth { bytes: added as u64, creates: false }
+
+        // A system row without a value only lists a key, whose own put says whether it is new.
+        let is_listing = self.key.is_system() && self.value_bytes == 0;
+        let leased_bytes = if self.is_leased { bytes } else { 0 };
+        Growth { bytes, creates: is_new && !is_listing, leased_bytes }
     }
 }
 
@@ -167,8 +178,7 @@ impl Meter {
         let version = self.database.read_version(within).await?;
         let rows = self.database.rows_at(&keys, version, 0, within).await?;
         for (put, row) in puts.iter().zip(&rows) {
-            let old_lease = row.as_ref().and_then(|row| row.lease);
-            growth.include(put.growth(row.as_ref().map(Row::value_bytes), old_lease));
+            growth.include(put.growth(row.as_ref().map(Row::value_bytes)));
         }
         Ok(growth)
     }
@@ -191,9 +201,8 @@ impl Meter {
         let mut scan = Scan::default();
         let keys = self.size(&terms.keys, &mut scan).await?;
         let leases = self.size(&terms.leases, &mut scan).await?;
-        let idempotency_keys = self.size(&terms.idempotency_keys, &mut scan).await?;
 
-        let stored = Stored { keys, leases, idempotency_keys };
+        let stored = Stored { keys, leases };
         Ok(Measurement { stored, ..scan.result })
     }
 
@@ -257,7 +266,8 @@ mod tests {
     #[test]
     fn only_a_replaced_value_is_subtracted() {
         let growth = |kind, old_bytes| {
-            let found = Put { key: "key".into(), value_bytes: 10, kind }.growth(old_bytes, None);
+            let put = Put { key: "key".into(), value_bytes: 10, kind, is_leased: false };
+            let found = put.growth(old_bytes);
             (found.bytes, found.creates)
         };
         assert_eq!(growth(PutKind::Replace, None), (13, true));
@@ -268,17 +278,15 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_charged_for_its_row_in_a_lease_that_it_does_not_have_yet() {
-        let growth = |lease, old_bytes, old_lease| {
-            let put = Put { key: "key".into(), value_bytes: 10, kind: PutKind::Leased(lease) };
-            put.growth(old_bytes, old_lease).bytes
-        };
-        let listed = b"\xff/leases/keys/key".len() as u64 + 16;
-        let lease = Some(LeaseId(1));
+    fn a_key_is_charged_for_its_row_in_a_lease_that_does_not_list_it_yet() {
+        let key = Key::from_static(b"\xff/leases/keys/0123456789abcdefkey");
+        let listed = plinth_client::Lease::listed_bytes(3) as u64;
+        let put = Put { key, value_bytes: 0, kind: PutKind::Replace, is_leased: true };
 
-        assert_eq!(growth(lease, None, None), 13 + listed);
-        assert_eq!(growth(lease, Some(10), lease), 0);
-        assert_eq!(growth(lease, Some(10), Some(LeaseId(2))), listed);
-        assert_eq!(growth(None, Some(10), None), listed);
+        assert_eq!(
+            put.growth(None),
+            Growth { bytes: listed, creates: false, leased_bytes: listed }
+        );
+        assert_eq!(put.growth(Some(0)), Growth::default());
     }
 }

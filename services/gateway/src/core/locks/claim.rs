@@ -7,7 +7,7 @@
 use plinth_api::ErrorCode;
 use plinth_api::leases::LeaseId;
 use plinth_api::locks::{AcquireLock, AcquiredLock, LOCK_VALUE_LIMIT, LockTickets};
-use plinth_client::{Isolation, Transaction};
+use plinth_client::{FirstRead, Isolation};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Row, Value, Version};
 use tokio::time::Instant;
@@ -17,9 +17,9 @@ use super::queue::{
     Contender, LockQueue, PAGE_BYTES, Place, Precedence, QUEUE_LIMIT, find_place, is_contender,
     owner_text, queue_range, ticket_key,
 };
-use crate::access::{Put, PutKind};
 use crate::core::engine::Scoped;
 use crate::core::leases::ended;
+use crate::core::transaction::{Committed, Transaction};
 use crate::errors::{BodyError, invalid};
 
 /// A longer name gets no ticket, because that could exceed the limits on keys and URLs.
@@ -47,6 +47,8 @@ pub(crate) enum Standing {
     Occupied(Version),
     /// The contender's place is new or lost. The next step need not wait.
     Unsettled,
+    /// The step would store more than a renewal may, and has done nothing.
+    Throttled,
 }
 
 /// The rows that each step reads.
@@ -105,31 +107,34 @@ impl LockClaim {
     /// Joins the queue, takes the lock or updates the value, in one transaction. Call [`LockClaim::authorize`] first.
     pub(crate) async fn step(&self, scoped: &Scoped<'_>) -> Result<Standing, Failure> {
         let within = scoped.deadline();
-        let committed = scoped.database().run(within, async |transaction: Transaction| {
+        let committed = scoped.transact(FirstRead::Latest, within, |transaction| async move {
             let (standing, writes) = Box::pin(self.decide(scoped, &transaction)).await?;
             if writes.is_empty() {
-                return Ok((transaction, standing));
+                return Ok(standing);
             }
 
-            transaction.lease(self.lease).await?.ok_or_else(|| ended(self.lease))?;
-            let mut puts = Vec::new();
+            // Only a queued contender's taking over passes as a renewal. Joining and changing the
+            // value are ordinary writes, or locks would be a way around the rate limits.
+            let is_queued = matches!(&standing, Standing::Holds(lock) if lock.ticket.is_some());
+            let takes_over = is_queued && writes.iter().all(|(key, _)| *key == self.name);
+            if !takes_over && !scoped.try_ordinary_work() {
+                return Ok(Standing::Throttled);
+            }
+
+            if !transaction.has_lease(self.lease).await? {
+                return Err(ended(self.lease).into());
+            }
             for (key, value) in writes {
                 transaction.set_with_lease(&key, &value, self.lease)?;
-                puts.push(Put { key, value_bytes: value.0.len(), kind: PutKind::Replace });
             }
-
-            if let Some(quota) = scoped.principal().quota() {
-                let charge = Box::pin(quota.charge_puts(puts, 0, within, || ())).await?;
-                transaction.observe(&charge);
-            }
-            Ok::<_, BodyError>((transaction, standing))
+            Ok(standing)
         });
 
-        let (transaction, mut standing) = committed.await?;
+        let Committed { value: mut standing, versionstamp } = committed.await?;
         if let Standing::Holds(lock) = &mut standing
             && lock.token == Version::ZERO
         {
-            lock.token = transaction.versionstamp().unwrap_or_default().version;
+            lock.token = versionstamp.unwrap_or_default().version;
         }
         Ok(standing)
     }
@@ -139,7 +144,7 @@ impl LockClaim {
     async fn decide(
         &self,
         scoped: &Scoped<'_>,
-        transaction: &Transaction,
+        transaction: &Transaction<'_>,
     ) -> Result<Decision, BodyError> {
         let version = transaction.read_version().await?;
         let ClaimRows { lock, own_ticket, is_newcomer, blocker } =
@@ -226,7 +231,7 @@ impl LockClaim {
     async fn read_rows(
         &self,
         scoped: &Scoped<'_>,
-        transaction: &Transaction,
+        transaction: &Transaction<'_>,
     ) -> Result<ClaimRows, BodyError> {
         let hint = self.ticket.as_ref().and_then(|own| scoped.place_hints().place(&self.name, own));
         let mut keys = self.keys();

@@ -13,6 +13,7 @@
 //! | module | job |
 //! |---|---|
 //! | `queue` | reads the holder and the waiters, or one contender's place |
+//! | `status` | reads the holder with its value and token |
 //! | `hints` | remembers the places, so that a repeated request need not read the queue |
 //! | `follow` | waits for changes to their keys |
 //! | `claim` | writes the keys of a contender of the HTTP API |
@@ -21,3 +22,4 @@ pub(crate) mod claim;
 pub(crate) mod follow;
 pub(super) mod hints;
 pub(crate) mod queue;
+pub(crate) mod status;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::slice;
 
 use plinth_api::leases::{LOCK_TICKET, LeaseId, LockRole};
-use plinth_client::{ClientError, RowOptions};
+use plinth_client::{ClientError, Freshness, RowOptions};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, KeyRow, Row, Version};
 use tokio::time::Instant;
@@ -81,8 +81,7 @@ pub(crate) enum Place {
     Lost,
 }
 
-/// Finds the place of the key `own`, which was `created` at that version, as of a recent version. The caller must have
-/// authorized the [`queue_range`].
+/// Finds the place of the key `own`, which was `created` at that version, as of a recent version.
 ///
 /// This reads the whole queue. With [`Precedence::Contenders`], it leaves hints for all waiters.
 pub(crate) async fn find_place(
@@ -93,12 +92,14 @@ pub(crate) async fn find_place(
     precedence: Precedence,
     version: Version,
 ) -> Result<Place, Failure> {
-    let mut reader = Reader::new(scoped).await?;
+    let queue = queue_range(name);
+    let view = scoped.continued_view(&queue, Freshness::Strict)?;
+    let mut reader = Reader::new(&view).await?;
     let mut is_present = false;
     let mut ahead: Option<(Version, Key)> = None;
     let mut arrivals = Arrivals::default();
 
-    let mut rest = Some(queue_range(name));
+    let mut rest = Some(queue.clone());
     while let Some(range) = rest {
         let page = reader.page(&range, At::Recent(version), usize::MAX, false, false, 0).await?;
         for KeyRow { key, row } in page.rows {
@@ -170,7 +171,7 @@ fn is_ticket(key: &Key) -> bool {
 
 impl LockQueue {
     /// Reads a lock at a recent version. The caller must have authorized its [`queue_range`].
-    pub(crate) async fn read(
+    pub(in crate::core) async fn read(
         scoped: &Scoped<'_>,
         name: &Key,
         version: Version,
@@ -231,7 +232,7 @@ impl LockQueue {
 
 /// Finds the holder of a lock at a recent version. The caller must have authorized the name and its
 /// [`queue_range`].
-pub(crate) async fn find_holder(
+pub(super) async fn find_holder(
     scoped: &Scoped<'_>,
     name: &Key,
     version: Version,

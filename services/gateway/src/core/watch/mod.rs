@@ -13,6 +13,7 @@ mod feed;
 mod feeds;
 mod group;
 mod index;
+mod key;
 mod permit;
 mod previous;
 mod range;
@@ -34,9 +35,9 @@ use contact::ContactMonitor;
 pub(crate) use delivery::Fragment;
 use feeds::Feeds;
 pub(crate) use group::WatchGroup;
-pub(crate) use permit::WatchPermit;
+pub(crate) use key::WatchedKey;
 use permit::WatchPermits;
-pub(crate) use previous::{piece_length, read_values};
+pub(crate) use previous::{PreviousValues, piece_length};
 pub(crate) use range::{Detail, PreviousRows, RangeWatch};
 
 use crate::access::{Gatekeeper, Principal};
@@ -75,15 +76,20 @@ impl Watches {
         (self.permits.issued(), self.grouped_permits.issued())
     }
 
-    /// Admits a watch of one key. The caller reads the key itself, and checks the permit after each read.
+    /// Admits a watch of one key.
     pub(crate) fn key(
         &self,
         principal: &Principal,
         key: &Key,
-    ) -> Result<(WatchPermit, Contact), Failure> {
+    ) -> Result<(WatchedKey, Contact), Failure> {
         let permit = self.permits.issue(principal, KeyRange::single(key))?;
         let contact = self.feeds.monitor.subscribe(permit.range.clone());
-        Ok((permit, contact))
+        Ok((WatchedKey::new(permit, self.database.clone()), contact))
+    }
+
+    /// Returns a reader for the values that the events of a caller's watches omit.
+    pub(crate) fn previous_values(&self, principal: &Principal) -> PreviousValues {
+        PreviousValues { database: self.database.clone(), principal: principal.clone() }
     }
 
     /// Watches the changes to a range after a version, by default the latest.

@@ -2,7 +2,7 @@
 //!
 //! One transaction can replace more values than a gateway has memory, so this takes two steps. The [`Completer`] reads the
 //! rows' headers, which shows whether the history has them, and how long the values are. The sender of the events then calls
-//! [`read_values`] for one piece at a time.
+//! [`PreviousValues::read`] for one piece at a time.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,12 +11,14 @@ use plinth_api::ErrorCode;
 use plinth_api::storage::RowChange;
 use plinth_client::{ClientError, Database};
 use plinth_service::Failure;
+use plinth_system_config::Permission;
 use plinth_types::{KeyRange, Version};
 use tokio::sync::Mutex;
 
 use super::buffers::{Batch, Buffers, PIECE_BYTES, wait_for_readers};
 use super::delivery::Delivery;
 use super::feed::FETCH_TIMEOUT;
+use crate::access::Principal;
 use crate::errors::failed;
 
 /// Returns the number of events in the next piece, given the sizes that they have with all their values.
@@ -30,12 +32,22 @@ pub(crate) fn piece_length(sizes: impl Iterator<Item = usize>) -> usize {
     fitting.count()
 }
 
-/// Adds the previous values that some changes of a watch omit.
-pub(crate) async fn read_values(
-    database: &Database,
-    changes: &mut [RowChange],
-) -> Result<(), Failure> {
-    database.read_previous(changes, u32::MAX, FETCH_TIMEOUT).await.map_err(failed)
+/// Reads previous values for one watcher. It may outlive the request that opened the watch.
+pub(crate) struct PreviousValues {
+    pub(super) database: Database,
+    pub(super) principal: Principal,
+}
+
+impl PreviousValues {
+    /// Adds the previous values that some changes omit. This needs the grant to watch their keys.
+    pub(crate) async fn read(&self, changes: &mut [RowChange]) -> Result<(), Failure> {
+        for change in changes.iter() {
+            if change.to.is_none() && (change.is_previous_lost || change.omitted_bytes() > 0) {
+                self.principal.may(Permission::Watch, &KeyRange::single(&change.key))?;
+            }
+        }
+        self.database.read_previous(changes, u32::MAX, FETCH_TIMEOUT).await.map_err(failed)
+    }
 }
 
 /// The result of the latest fetch, which is shared for as long as a watcher holds its batch.

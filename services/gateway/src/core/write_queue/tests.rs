@@ -67,7 +67,7 @@ impl Model {
             let cost = self.cost + Duration::from_nanos(200 * bytes as u64);
             self.busy_until.set(self.busy_until.get().max(Instant::now()) + cost);
             sleep_until(self.busy_until.get()).await;
-            WriteSlot::finish(Some(slot));
+            slot.finish();
             Ok::<(), ErrorCode>(())
         };
 

@@ -1,14 +1,15 @@
 //! Protects each attempt at a Txn better against concurrent writers than the one before (ADR 32).
 
-use plinth_client::{KeyReservation, Transaction, timeline};
 use plinth_etcd::{Status, TxnRequest};
 use plinth_system_config::Permission;
-use plinth_types::{Key, KeyRange, RangeSet};
+use plinth_types::{Key, KeyRange};
 use tokio::time::{Instant, timeout_at};
 
 use super::lookahead::compared_ranges;
 use super::validate::Footprint;
 use crate::core::engine::Scoped;
+use crate::core::transaction::Transaction;
+use crate::core::{KeyReservation, timeline};
 use crate::etcd::error::Error;
 use crate::etcd::turns::{Turn, Turns};
 use crate::faults;
@@ -95,22 +96,25 @@ impl<'a> Contender<'a> {
     }
 
     /// Begins the transaction of the next attempt.
-    pub(super) fn begin(&mut self, deadline: Instant) -> Transaction {
-        let database = self.scoped.database();
+    pub(super) fn begin<'s>(
+        &mut self,
+        scoped: &'s Scoped<'s>,
+        deadline: Instant,
+    ) -> Transaction<'s> {
         let left = deadline.saturating_duration_since(Instant::now());
         if self.stage == Stage::Cached {
-            match database.begin_cached(left) {
+            match scoped.begin_cached(left) {
                 Some(transaction) => return transaction,
                 None => self.stage = Stage::Latest,
             }
         }
-        database.begin(left)
+        scoped.begin(left)
     }
 
     /// If necessary, keeps the writers at other gateways and of other APIs from making `transaction` conflict.
     pub(super) async fn reserve(
         &self,
-        transaction: &Transaction,
+        transaction: &Transaction<'_>,
         request: &TxnRequest,
     ) -> Result<Option<KeyReservation>, Error> {
         let context = self.scoped.context();
@@ -121,12 +125,10 @@ impl<'a> Contender<'a> {
 
         let mut reads = compared_ranges(request);
         reads.retain(|range| self.stage == Stage::Starved || self.may_write(range));
-        let is_paced = !reads.iter().all(|range| self.may_write(range));
         reads.extend(self.writable_guards().into_iter().map(KeyRange::single));
-        let reads = reads.iter().collect::<RangeSet>().into_iter().collect();
 
         let writes = self.footprint.written_ranges().cloned().collect();
-        Ok(Some(Box::pin(transaction.reserve(context.scope(), reads, writes, is_paced)).await?))
+        Ok(Some(Box::pin(transaction.reserve(reads, writes)).await?))
     }
 
     /// Prepares another attempt. `has_lost` is false if the last one ended before its commit, for which other writers are

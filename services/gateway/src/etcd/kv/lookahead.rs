@@ -1,5 +1,6 @@
 //! Finds the keys that a Txn will read, so that one request can fetch them. No I/O.
 
+use plinth_api::leases::LeaseId;
 use plinth_etcd::{Compare, CompareTarget, Request, RequestOp, TxnRequest};
 use plinth_types::{Key, KeyRange};
 
@@ -9,6 +10,8 @@ use crate::etcd::convert::etcd_key_range;
 #[derive(Debug, Default)]
 pub(super) struct KeyBatch {
     pub(super) keys: Vec<Key>,
+    /// The leases whose records are read beside the keys.
+    pub(super) leases: Vec<LeaseId>,
     /// False if the headers are enough.
     pub(super) with_values: bool,
 }

@@ -43,16 +43,15 @@ use plinth_etcd::{
 use super::call::{Call, Effect};
 use super::error::Error;
 use super::output::Output;
-use crate::core::held_slot::HeldSlot;
 use results::Rows;
 use steps::Delivery;
 use validate::etcd_may_write;
 
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
-    let scoped = call.admit(Effect::Write).await?;
-    let slot = HeldSlot::new(scoped.queue_write(call.pending_write(&request)).await?);
-    let result = txn::put(&scoped, &call.server().turns, request, &slot).await;
-    slot.finish();
+    let mut scoped = call.admit(Effect::Write).await?;
+    scoped.queue_write(call.pending_write(&request)).await?;
+    let result = txn::put(&scoped, &call.server().turns, request).await;
+    scoped.finish_write();
 
     let (response, memory) = result?;
     call.keep(memory);
@@ -99,16 +98,15 @@ pub(super) async fn txn(
 
 async fn execute(call: &Call, request: TxnRequest) -> Result<(TxnResponse, Rows), Error> {
     let effect = if etcd_may_write(&request) { Effect::Write } else { Effect::Read };
-    let scoped = call.admit(effect).await?;
-    let slot = match effect {
-        Effect::Write => HeldSlot::new(scoped.queue_write(call.pending_write(&request)).await?),
-        Effect::Read => HeldSlot::default(),
-    };
+    let mut scoped = call.admit(effect).await?;
+    if effect == Effect::Write {
+        scoped.queue_write(call.pending_write(&request)).await?;
+    }
 
     let is_forced = call.context().runtime().fault("gateway.txn_in_pieces");
     let delivery = if is_forced { Delivery::InPieces } else { Delivery::Whole };
-    let result = txn::execute(&scoped, &call.server().turns, &request, delivery, &slot).await;
-    slot.finish();
+    let result = txn::execute(&scoped, &call.server().turns, &request, delivery).await;
+    scoped.finish_write();
     result
 }
 

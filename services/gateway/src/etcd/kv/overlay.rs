@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use plinth_api::leases::LeaseId;
-use plinth_client::RowPage;
 use plinth_types::{Key, KeyRange, KeyRow, RangeSet, Row, Value, Version};
+
+use crate::core::RowPage;
 
 /// The writes of a Txn so far. Validation ensures that no key is both put and deleted.
 #[derive(Debug, Default)]

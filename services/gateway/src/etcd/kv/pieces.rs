@@ -10,7 +10,7 @@ use plinth_types::{Key, KeyRange, Value, Version};
 use super::overlay::Overlay;
 use super::range_cursor::{Query, Source};
 use super::range_parts::{End, Remainder, measure};
-use crate::core::engine::Scoped;
+use crate::core::view::View;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::output::{Output, piece};
@@ -41,11 +41,11 @@ impl DeferredRows {
     /// Adds the next Range, Put or DeleteRange, with its rows if it returns any. Returns true if a limit leaves out some.
     pub(super) async fn add_operation(
         &mut self,
-        scoped: &Scoped<'_>,
+        view: &View<'_>,
         query: Option<Query>,
     ) -> Result<bool, Error> {
         let (size, more) = match &query {
-            Some(query) => measure(scoped, Source { query, overlay: &self.overlay }).await?,
+            Some(query) => measure(view, Source { query, overlay: &self.overlay }).await?,
             None => (RangeSize::default(), false),
         };
 

@@ -12,8 +12,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use plinth_api::leases::LeaseId;
-use plinth_client::timeline::note_contention;
-use plinth_client::{ClientError, Lease, Transaction};
 use plinth_etcd::{
     Code, CompareTarget, PutRequest, RangeRequest, RangeResponse, Request, RequestOp, Status,
     TxnRequest, TxnResponse,
@@ -31,14 +29,18 @@ use super::results::{Results, Rows};
 use super::scan;
 use super::selection::Selection;
 use super::steps::{Deletion, Delivery, Step};
-use crate::access::{Put, PutKind};
+use crate::core::ClientError;
 use crate::core::engine::Scoped;
 use crate::core::lease_ids::stored_lease_id;
-use crate::core::leases::authorize_attachment;
+use crate::core::leases::authorize_attachments;
+use crate::core::numbered_leases;
 use crate::core::reader::{At, PAGE_ROWS, ROW_OVERHEAD, Reader};
+use crate::core::timeline::note_contention;
+use crate::core::transaction::Transaction;
+use crate::core::view::View;
+use crate::errors::BodyError;
 use crate::etcd::convert::{etcd_key_range, etcd_key_value, requested_version};
 use crate::etcd::error::Error;
-use crate::etcd::lease::requests::find_lease;
 
 /// The memory of the keys that one Txn clears one by one, as a response counts it. That is about 50,000 short keys, and
 /// keeps the commit within the limits on its bytes and parts.
@@ -60,7 +62,7 @@ const RESPONSE_BYTES: u64 = i32::MAX as u64;
 
 pub(super) struct Plan<'a, 'r> {
     scoped: &'a Scoped<'a>,
-    transaction: Transaction,
+    transaction: Transaction<'a>,
     reader: Reader<'a>,
     steps: Vec<Step<'r>>,
     stage: Stage,
@@ -76,15 +78,16 @@ pub(super) struct Plan<'a, 'r> {
 impl<'a, 'r> Plan<'a, 'r> {
     /// Reads what decides the Txn's writes, and buffers them in `transaction`.
     pub(super) async fn new(
-        scoped: &'a Scoped<'a>,
-        transaction: Transaction,
+        view: &'a View<'a>,
+        transaction: Transaction<'a>,
         request: &'r TxnRequest,
         stage: Stage,
         needs_event: bool,
         delivery: Delivery,
     ) -> Result<Plan<'a, 'r>, Error> {
         let began = Instant::now();
-        let reader = Reader::new(scoped).await?;
+        let scoped = view.scoped();
+        let reader = Reader::new(view).await?;
         let (steps, checked, leases, last_change) = Default::default();
         let mut plan = Plan {
             scoped,
@@ -133,7 +136,7 @@ impl<'a, 'r> Plan<'a, 'r> {
         // An attempt at a cached version that writes nothing is repeated, and needs no header.
         if !plan.writes() && stage != Stage::Cached {
             let version = plan.transaction.read_version().await?;
-            let last_change = scoped.database().last_change(version, scoped.deadline());
+            let last_change = scoped.last_change(version, scoped.deadline());
             plan.last_change = Some(last_change.await?);
         }
 
@@ -149,24 +152,6 @@ impl<'a, 'r> Plan<'a, 'r> {
             Step::Delete(deletion) => deletion.found.count > 0,
             Step::Branch { .. } | Step::Range { .. } => false,
         })
-    }
-
-    /// Returns the puts of the branches that were taken.
-    pub(super) fn puts(&self) -> Vec<Put> {
-        let mut puts = Vec::new();
-        for step in &self.steps {
-            if let Step::Put { request, value, lease } = step {
-                // Only the caller's own leases count towards its quota. Those of etcd's users have no owner.
-                let kind = match lease {
-                    Some(id) if self.scoped.principal().owns_lease(*id) => {
-                        PutKind::Leased(Some(*id))
-                    }
-                    _ => PutKind::Replace,
-                };
-                puts.push(Put { key: Key(request.key.clone()), value_bytes: value.0.len(), kind });
-            }
-        }
-        puts
     }
 
     async fn recent(&self) -> Result<At, ClientError> {
@@ -210,19 +195,18 @@ impl<'a, 'r> Plan<'a, 'r> {
 
     /// Returns the records of the caller's leases that a branch names.
     fn lease_records(&self, branch: &[RequestOp]) -> KeyBatch {
-        let record =
-            |id| Lease::record_key(stored_lease_id(self.scoped.principal().etcd_lease_owner(), id));
+        let stored = |id| stored_lease_id(self.scoped.principal().etcd_lease_owner(), id);
         KeyBatch {
-            keys: named_leases(branch).into_iter().map(record).collect(),
-            with_values: false,
+            leases: named_leases(branch).into_iter().map(stored).collect(),
+            ..KeyBatch::default()
         }
     }
 
     async fn prefetch(&mut self, batch: KeyBatch) -> Result<(), Error> {
         // A blind write needs no read version.
-        if !batch.keys.is_empty() {
+        if !batch.keys.is_empty() || !batch.leases.is_empty() {
             let version = self.transaction.read_version().await?;
-            self.reader.prefetch(batch.keys, version, batch.with_values).await?;
+            self.reader.prefetch(batch.keys, &batch.leases, version, batch.with_values).await?;
         }
         Ok(())
     }
@@ -272,7 +256,7 @@ impl<'a, 'r> Plan<'a, 'r> {
         &mut self,
         range: &KeyRange,
         survives_overwrites: bool,
-    ) -> Result<(), ClientError> {
+    ) -> Result<(), BodyError> {
         if self.scoped.context().runtime().fault("gateway.etcd_compare_without_conflict") {
             return Ok(());
         }
@@ -289,14 +273,14 @@ impl<'a, 'r> Plan<'a, 'r> {
     }
 
     /// Makes the commit conflict with every write to `range`.
-    fn guard(&mut self, range: &KeyRange) -> Result<(), ClientError> {
+    fn guard(&mut self, range: &KeyRange) -> Result<(), BodyError> {
         self.checked.extend(range.as_single().cloned());
         self.transaction.add_read_conflict(range)
     }
 
     /// Makes a Txn that only deletes conflict with the removal of one of its keys. It would otherwise advance the revision
     /// without an event if others removed all of them first.
-    fn guard_event(&self) -> Result<(), ClientError> {
+    fn guard_event(&self) -> Result<(), BodyError> {
         let mut witness = None;
         for step in &self.steps {
             match step {
@@ -311,12 +295,11 @@ impl<'a, 'r> Plan<'a, 'r> {
 
     /// Returns true if a lease is open. The commit then conflicts with its end, but not with its renewals.
     async fn guard_lease(&mut self, id: LeaseId) -> Result<bool, Error> {
-        let record = Lease::record_key(id);
-        self.prefetch(KeyBatch { keys: vec![record.clone()], with_values: false }).await?;
+        self.prefetch(KeyBatch { leases: vec![id], ..KeyBatch::default() }).await?;
 
-        let is_open = self.reader.known_row(&record).is_some();
+        let is_open = self.reader.knows_open_lease(id);
         if is_open {
-            self.transaction.add_removal_conflict(&record)?;
+            self.transaction.add_lease_conflict(id)?;
         }
         Ok(is_open)
     }
@@ -325,13 +308,12 @@ impl<'a, 'r> Plan<'a, 'r> {
     async fn resolve_lease(&mut self, id: i64) -> Result<LeaseId, Error> {
         let mut stored = stored_lease_id(self.scoped.principal().etcd_lease_owner(), id);
         if !self.guard_lease(stored).await? {
-            let found = Box::pin(find_lease(self.scoped, &self.transaction, id)).await?;
-            stored = found.ok_or(Status::LEASE_NOT_FOUND)?.0;
+            let found =
+                Box::pin(numbered_leases::resolve(self.scoped, &self.transaction, id)).await?;
+            stored = found.ok_or(Status::LEASE_NOT_FOUND)?;
         }
-        // For etcd's users, the leases of all branches were checked before the plan began.
-        if !self.scoped.principal().shares_leases() {
-            authorize_attachment(self.scoped, stored).await?;
-        }
+        // The commit would allow a lease that the key has already, but naming one needs the right.
+        authorize_attachments(self.scoped, &[stored]).await?;
         self.leases.insert(id, stored);
         Ok(stored)
     }
@@ -343,9 +325,7 @@ impl<'a, 'r> Plan<'a, 'r> {
             self.transaction.read_version().await?,
         );
         let request = self.delivery.first_read(request);
-        Box::pin(past_range(self.scoped, &mut self.reader, &request, &range, version, latest))
-            .await
-            .map(Some)
+        Box::pin(past_range(&mut self.reader, &request, &range, version, latest)).await.map(Some)
     }
 
     /// Returns the value and the lease that a put writes.
@@ -370,8 +350,9 @@ impl<'a, 'r> Plan<'a, 'r> {
         // A large lease ends before its last keys are removed. Such a key must not be attached to it again.
         if let Some(kept) = lease
             && !Box::pin(self.guard_lease(kept)).await?
+            && !Box::pin(self.transaction.has_lease(kept)).await?
         {
-            Box::pin(self.transaction.lease(kept)).await?.ok_or(Status::LEASE_NOT_FOUND)?;
+            return Err(Status::LEASE_NOT_FOUND.into());
         }
 
         if request.lease != 0 {
@@ -448,7 +429,7 @@ impl<'a, 'r> Plan<'a, 'r> {
         Ok(())
     }
 
-    fn buffer_writes(&self) -> Result<(), ClientError> {
+    fn buffer_writes(&self) -> Result<(), BodyError> {
         if !self.writes() {
             return Ok(());
         }
@@ -456,27 +437,31 @@ impl<'a, 'r> Plan<'a, 'r> {
         // Nothing reads through the transaction from here on, so it need not index its writes.
         let transaction = &self.transaction;
         transaction.ignore_own_writes();
-        self.steps.iter().try_for_each(|step| match step {
-            Step::Put { request, value, lease: None } => {
-                transaction.set(&Key(request.key.clone()), value)
-            }
-            Step::Put { request, value, lease: Some(lease) } => {
-                transaction.set_with_lease(&Key(request.key.clone()), value, *lease)
-            }
-            Step::Delete(Deletion { range, found, is_checked, is_by_key, .. }) => {
-                if *is_checked {
-                    transaction.add_read_conflict(range)?;
+        for step in &self.steps {
+            match step {
+                Step::Put { request, value, lease: None } => {
+                    transaction.set(&Key(request.key.clone()), value)?;
                 }
-                match range.as_single() {
-                    _ if *is_by_key => {
-                        found.kvs.iter().try_for_each(|kv| transaction.clear(&Key(kv.key.clone())))
+                Step::Put { request, value, lease: Some(lease) } => {
+                    transaction.set_with_lease(&Key(request.key.clone()), value, *lease)?;
+                }
+                Step::Delete(Deletion { range, found, is_checked, is_by_key, .. }) => {
+                    if *is_checked {
+                        transaction.add_read_conflict(range)?;
                     }
-                    Some(key) => transaction.clear(key),
-                    None => transaction.clear_range(range),
+                    match range.as_single() {
+                        _ if *is_by_key => {
+                            let mut keys = found.kvs.iter().map(|kv| Key(kv.key.clone()));
+                            keys.try_for_each(|key| transaction.clear(&key))?;
+                        }
+                        Some(key) => transaction.clear(key)?,
+                        None => transaction.clear_range(range)?,
+                    }
                 }
+                Step::Branch { .. } | Step::Range { .. } => {}
             }
-            Step::Branch { .. } | Step::Range { .. } => Ok(()),
-        })
+        }
+        Ok(())
     }
 
     /// Builds the response. Call this after the commit if the Txn [writes](Plan::writes).
@@ -493,8 +478,6 @@ impl<'a, 'r> Plan<'a, 'r> {
             self.reader.retain_known(|key| self.checked.binary_search(key).is_ok());
         }
         let revision = self.last_change.unwrap_or(after);
-        Results::new(self.scoped, self.reader, self.delivery, before, after, revision)
-            .respond(self.steps)
-            .await
+        Results::new(self.reader, self.delivery, before, after, revision).respond(self.steps).await
     }
 }

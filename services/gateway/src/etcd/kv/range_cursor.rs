@@ -22,7 +22,7 @@ pub(super) struct Query {
     pub(super) at: At,
 }
 
-/// The source of a list's rows. The caller must have authorized the range.
+/// The source of a list's rows.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     pub(super) query: &'a Query,

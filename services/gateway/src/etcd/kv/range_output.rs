@@ -6,6 +6,7 @@
 use plinth_etcd::{
     Encoding, RangeRequest, RangeResponse, RangeStreamResponse, Response, SortTarget,
 };
+use plinth_types::KeyRange;
 
 use super::overlay::Overlay;
 use super::pieces::DeferredRows;
@@ -14,9 +15,9 @@ use super::range_cursor::{PART_BYTES, Query, Source};
 use super::range_parts::{End, Remainder};
 use super::scan::select;
 use super::selection::{Selection, size};
-use crate::core::engine::Scoped;
+use super::validate::validate_range;
 use crate::core::reader::Reader;
-use crate::etcd::call::{Call, Responses};
+use crate::etcd::call::{Call, Effect, Responses};
 use crate::etcd::convert::etcd_revision;
 use crate::etcd::error::Error;
 use crate::etcd::output::Output;
@@ -31,20 +32,22 @@ pub(crate) async fn range(
 ) -> Result<Output, Error> {
     call.server().health_checks.note_read(call.peer().address, &request.key);
 
-    let scoped = call.admit_range(&request).await?;
-    let mut reader = Reader::new(&scoped).await?;
+    let scoped = call.admit(Effect::Read).await?;
+    let keys = validate_range(&request)?;
+    let view = range::view_of(&scoped, &request, &keys).await?;
+    let mut reader = Reader::new(&view).await?;
 
     // Only pieces wait for a limit on bytes. Many lists that begin together would read far more than that limit before them.
     let whole_bytes = if call.tenant().has_byte_limit() { PART_BYTES } else { WHOLE_BYTES };
     let (mut first, unfinished) =
-        read_first(call, &scoped, &mut reader, request, whole_bytes).await?;
+        read_first(call, &mut reader, request, &keys, whole_bytes).await?;
     if let Some(query) = unfinished {
         // Measuring may take seconds, during which other requests need the memory of the first rows.
         first.kvs = Vec::new();
         drop(reader);
 
         let mut rows = DeferredRows::new(None);
-        first.more = Box::pin(rows.add_operation(&scoped, Some(*query))).await?;
+        first.more = Box::pin(rows.add_operation(&view, Some(*query))).await?;
         return rows.send(call, encoding, Response::Range(first));
     }
 
@@ -59,10 +62,11 @@ pub(crate) async fn range_stream(
     call: Call,
     request: RangeRequest,
 ) -> Result<Responses<RangeStreamResponse>, Error> {
-    let scoped = call.admit_range(&request).await?;
-    let mut reader = Reader::new(&scoped).await?;
-    let (mut last, unfinished) =
-        read_first(&call, &scoped, &mut reader, request, PART_BYTES).await?;
+    let scoped = call.admit(Effect::Read).await?;
+    let keys = validate_range(&request)?;
+    let view = range::view_of(&scoped, &request, &keys).await?;
+    let mut reader = Reader::new(&view).await?;
+    let (mut last, unfinished) = read_first(&call, &mut reader, request, &keys, PART_BYTES).await?;
     call.keep(reader.finish());
 
     let call = call.clone();
@@ -87,14 +91,14 @@ pub(crate) async fn range_stream(
 }
 
 /// Reads about the first `bytes` of a response. If that is not all, also returns its query, and the field `more` is not final.
-async fn read_first<'a>(
+async fn read_first(
     call: &Call,
-    scoped: &'a Scoped<'a>,
-    reader: &mut Reader<'a>,
+    reader: &mut Reader<'_>,
     request: RangeRequest,
+    range: &KeyRange,
     bytes: usize,
 ) -> Result<(RangeResponse, Option<Box<Query>>), Error> {
-    let Snapshot { range, at, revision } = range::begin(scoped, reader, &request).await?;
+    let Snapshot { at, revision } = range::begin(reader, &request, range).await?;
 
     // In any other order, the first rows are known only after all have been read.
     let bytes = match request.sort_target() {
@@ -103,18 +107,18 @@ async fn read_first<'a>(
         _ => usize::MAX,
     };
     let selection = Selection::new(&request).with_byte_limit(bytes);
-    let (first, is_whole) = match select(reader, selection, &range, at, &Overlay::default()).await {
+    let (first, is_whole) = match select(reader, selection, range, at, &Overlay::default()).await {
         Ok(first) if first.more && first.kvs.iter().map(size).sum::<usize>() > bytes => {
             (first, false)
         }
         Err(error) if error.is_response_too_large() => {
-            *reader = Reader::new(scoped).await?;
-            let count = Box::pin(reader.count(&range, 0, &range, at)).await? as i64;
+            *reader = Reader::new(reader.view()).await?;
+            let count = Box::pin(reader.count(range, 0, range, at)).await? as i64;
             (RangeResponse { count, ..RangeResponse::default() }, false)
         }
         whole => (whole?, true),
     };
 
-    let unfinished = (!is_whole).then(|| Box::new(Query { request, range, at }));
+    let unfinished = (!is_whole).then(|| Box::new(Query { request, range: range.clone(), at }));
     Ok((RangeResponse { header: call.header(etcd_revision(revision)), ..first }, unfinished))
 }

@@ -4,12 +4,14 @@ use futures::future::BoxFuture;
 use plinth_etcd::{KeyValue, RangeSize, Status};
 use plinth_types::Key;
 
+use super::range::freshness;
 use super::range_cursor::{Cursor, Entry, Query, Source};
 use super::range_sort::Sorter;
 use super::selection::{Selection, size};
-use crate::core::engine::Scoped;
+use crate::core::Freshness;
 use crate::core::memory::Reservation;
 use crate::core::reader::{At, Reader};
+use crate::core::view::View;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::etcd::patience::patiently;
@@ -69,22 +71,22 @@ impl Remainder {
         source: Source<'_>,
         end: End,
     ) -> Result<(Vec<KeyValue>, Reservation), Error> {
-        let mut scoped =
-            call.server().gateway.engine().scoped(patiently(|| call.authenticate()).await?);
-        scoped.authorize_read(&source.query.range)?;
-        if source.query.request.serializable && matches!(source.query.at, At::Recent(_)) {
-            scoped.accept_stale_data();
-        }
+        let Query { request, range, at } = source.query;
+        let freshness = match at {
+            At::Recent(_) => freshness(request),
+            At::Past(_) => Freshness::Strict,
+        };
+        let scoped = patiently(|| call.admit_continuation()).await?;
+        let view = scoped.continued_view(range, freshness)?;
 
-        let (part, memory) =
-            self.read(&scoped, source, !source.query.request.keys_only, end).await?;
+        let (part, memory) = self.read(&view, source, !source.query.request.keys_only, end).await?;
         Ok((part.into_iter().map(|it| it.kv).collect(), memory))
     }
 
     /// A read outlasts a recovery, since a response that has begun cannot be repeated.
     fn read<'a>(
         &'a mut self,
-        scoped: &'a Scoped<'a>,
+        view: &'a View<'a>,
         source: Source<'a>,
         with_values: bool,
         end: End,
@@ -93,16 +95,16 @@ impl Remainder {
             match self {
                 Remainder::ByKey(cursor) => {
                     let (next, page, memory) =
-                        patiently(|| read_page(scoped, source, cursor.clone(), with_values, end))
+                        patiently(|| read_page(view, source, cursor.clone(), with_values, end))
                             .await?;
                     *cursor = next;
                     Ok((page, memory))
                 }
                 Remainder::Sorted(sorter) => {
-                    let part = sorter.next(scoped, source, with_values).await?;
+                    let part = sorter.next(view, source, with_values).await?;
 
                     // The part counts against the sorter's budget, so that a client that stalls is noticed when others wait for that.
-                    let mut memory = scoped.reserve(0).await?;
+                    let mut memory = view.scoped().reserve(0).await?;
                     memory.settle(part.iter().map(|it| size(&it.kv)).sum());
                     Ok((part, memory))
                 }
@@ -113,13 +115,13 @@ impl Remainder {
 
 /// Returns the position after a page, and its rows. Each page waits for its own memory, so that other requests get their turns.
 async fn read_page(
-    scoped: &Scoped<'_>,
+    view: &View<'_>,
     source: Source<'_>,
     mut cursor: Cursor,
     with_values: bool,
     end: End,
 ) -> Result<(Cursor, Vec<Entry>, Reservation), Error> {
-    let mut reader = Reader::new(scoped).await?;
+    let mut reader = Reader::new(view).await?;
     let page = cursor.advance(&mut reader, source, with_values, 0).await?;
     reader.keep(page.iter().map(|it| size(&it.kv)).sum()).await?;
     if end == End::WithLastRow && !page.is_empty() {
@@ -130,7 +132,7 @@ async fn read_page(
 
 /// Returns the size of a list and the response's field `more`. Reads values only if they decide which rows it has.
 pub(super) async fn measure(
-    scoped: &Scoped<'_>,
+    view: &View<'_>,
     source: Source<'_>,
 ) -> Result<(RangeSize, bool), Error> {
     let query = source.query;
@@ -143,7 +145,7 @@ pub(super) async fn measure(
     let mut size = RangeSize::default();
     while !rest.is_empty() {
         let (part, _memory) =
-            rest.read(scoped, source, false, End::Eventually).await.map_err(|error| {
+            rest.read(view, source, false, End::Eventually).await.map_err(|error| {
                 // Nothing is sent yet, so a client that named no revision can simply try again.
                 let may_retry =
                     matches!(query.at, At::Recent(_)) && *error.status() == Status::COMPACTED;

@@ -8,15 +8,14 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use plinth_client::RowOptions;
 use plinth_etcd::{KeyValue, SortTarget, Status};
-use plinth_types::{Key, KeyRange, KeyRow, LARGE_VALUE_LIMIT};
+use plinth_types::{Key, LARGE_VALUE_LIMIT};
 
 use super::range_cursor::{Cursor, Entry, PART_BYTES, Source};
 use super::selection::{Selection, size};
-use crate::core::engine::Scoped;
 use crate::core::memory::Reservation;
 use crate::core::reader::{At, ROW_OVERHEAD, Reader};
+use crate::core::view::View;
 use crate::etcd::error::Error;
 use crate::etcd::patience::patiently;
 
@@ -57,13 +56,13 @@ impl Sorter {
     /// Returns the next part, whose memory the sorter holds. Without `with_values`, values may be left out.
     pub(super) async fn next(
         &mut self,
-        scoped: &Scoped<'_>,
+        view: &View<'_>,
         source: Source<'_>,
         with_values: bool,
     ) -> Result<Vec<Entry>, Error> {
         if self.window.is_empty() && self.needs_pass {
             (self.window, self.memory) = (VecDeque::new(), None);
-            *self = patiently(|| self.next_window(scoped, source)).await?;
+            *self = patiently(|| self.next_window(view, source)).await?;
         }
 
         let (mut part, mut bytes) = (Vec::new(), 0);
@@ -78,14 +77,14 @@ impl Sorter {
             return Ok(part);
         }
 
-        let reads = stream::iter(part).map(|entry| with_value(scoped, entry, source.query.at));
+        let reads = stream::iter(part).map(|entry| with_value(view, entry, source.query.at));
         reads.buffered(CONCURRENT_READS).try_collect().await
     }
 
     /// Makes one pass, and returns the state after it.
-    async fn next_window(&self, scoped: &Scoped<'_>, source: Source<'_>) -> Result<Sorter, Error> {
-        let (request, mut reader) = (&source.query.request, Reader::new(scoped).await?);
-        let is_small = scoped.context().runtime().fault("gateway.small_parts");
+    async fn next_window(&self, view: &View<'_>, source: Source<'_>) -> Result<Sorter, Error> {
+        let (request, mut reader) = (&source.query.request, Reader::new(view).await?);
+        let is_small = view.scoped().context().runtime().fault("gateway.small_parts");
         let mut pass = Pass {
             selection: Selection::new(request),
             first: self.following.as_ref(),
@@ -170,17 +169,14 @@ fn order(selection: &Selection<'_>, a: &KeyValue, b: &KeyValue) -> Ordering {
     selection.order(a, b).then_with(|| a.key.cmp(&b.key))
 }
 
-async fn with_value(scoped: &Scoped<'_>, entry: Entry, at: At) -> Result<Entry, Error> {
+async fn with_value(view: &View<'_>, entry: Entry, at: At) -> Result<Entry, Error> {
     if entry.omitted_bytes == 0 {
         return Ok(entry);
     }
 
-    let range = KeyRange::single(&Key(entry.kv.key.clone()));
-    let options = RowOptions { limit: 1, ..RowOptions::default() };
-    let read = || async {
-        Ok(scoped.database().rows_as_of(&range, at.version(), options, scoped.deadline()).await?)
-    };
-    let KeyRow { row, .. } = patiently(read).await?.rows.pop().ok_or(Status::CORRUPT)?;
+    let key = Key(entry.kv.key.clone());
+    let read = || async { Ok(view.whole_row(&key, at).await?) };
+    let row = patiently(read).await?.ok_or(Status::CORRUPT)?;
 
     // The Txn's own put may have changed the header.
     Ok(Entry { kv: KeyValue { value: row.value.0, ..entry.kv }, omitted_bytes: 0 })

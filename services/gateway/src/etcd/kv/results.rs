@@ -17,7 +17,6 @@ use super::range_cursor::Query;
 use super::scan;
 use super::selection::{Selection, size};
 use super::steps::{Deletion, Delivery, Step};
-use crate::core::engine::Scoped;
 use crate::core::memory::Reservation;
 use crate::core::reader::{At, Reader};
 use crate::etcd::convert::{etcd_key_range, etcd_key_value, header, requested_version};
@@ -34,7 +33,6 @@ pub(super) enum Rows {
 }
 
 pub(super) struct Results<'a> {
-    scoped: &'a Scoped<'a>,
     reader: Reader<'a>,
     delivery: Delivery,
     /// The version that the Txn has read.
@@ -48,14 +46,13 @@ pub(super) struct Results<'a> {
 impl<'a> Results<'a> {
     /// The rows that `reader` knows must be valid at `before`, unless no step [reads its result](Step::reads_result).
     pub(super) fn new(
-        scoped: &'a Scoped<'a>,
         reader: Reader<'a>,
         delivery: Delivery,
         before: Version,
         after: Version,
         revision: Version,
     ) -> Results<'a> {
-        Results { scoped, reader, delivery, before, after, revision }
+        Results { reader, delivery, before, after, revision }
     }
 
     pub(super) async fn respond(
@@ -92,9 +89,10 @@ impl<'a> Results<'a> {
                 _ => {}
             }
         }
-        (self.delivery, self.reader) = (Delivery::InPieces, Reader::new(self.scoped).await?);
+        let view = self.reader.view();
+        (self.delivery, self.reader) = (Delivery::InPieces, Reader::new(view).await?);
         let mut responses = self.read(&mut steps).await?;
-        let Results { scoped, reader, before, after, .. } = self;
+        let Results { reader, before, after, .. } = self;
         drop(reader);
 
         let mut rows = DeferredRows::new((after > before).then_some(after));
@@ -109,17 +107,17 @@ impl<'a> Results<'a> {
                         at: requested_version(request.revision)
                             .map_or(At::Recent(before), At::Past),
                     });
-                    response.more = rows.add_operation(scoped, query).await?;
+                    response.more = rows.add_operation(view, query).await?;
                 }
                 (Step::Put { request, value, lease }, _) => {
                     let key = Key(request.key.clone());
                     let query = request.prev_kv.then(|| previous(KeyRange::single(&key)));
-                    rows.add_operation(scoped, query).await?;
+                    rows.add_operation(view, query).await?;
                     rows.put(key, (!request.ignore_value).then_some(value), lease);
                 }
                 (Step::Delete(Deletion { request, range, .. }), _) => {
                     let query = request.prev_kv.then(|| previous(range.clone()));
-                    rows.add_operation(scoped, query).await?;
+                    rows.add_operation(view, query).await?;
                     rows.delete(range);
                 }
                 _ => {}
@@ -215,7 +213,7 @@ impl<'a> Results<'a> {
         }
 
         let with_values = batch.with_values && self.delivery == Delivery::Whole;
-        match self.reader.prefetch(batch.keys, self.before, with_values).await {
+        match self.reader.prefetch(batch.keys, &[], self.before, with_values).await {
             // After a recovery, each key is read from the history.
             Err(failure) if failure.0.code == ErrorCode::TransactionTooOld => Ok(()),
             result => Ok(result?),

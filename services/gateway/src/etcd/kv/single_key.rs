@@ -1,7 +1,6 @@
 //! Turns a Txn that uses only one key into an update that can share its read and its commit (ADR 44). No I/O.
 
 use plinth_api::leases::LeaseId;
-use plinth_client::{KeyUpdate, KeyWrite};
 use plinth_etcd::{
     Compare, CompareResult, CompareTarget, DeleteRangeResponse, Operand, PutResponse, RangeRequest,
     RangeResponse, Request, RequestOp, Response, ResponseOp, TxnRequest, TxnResponse,
@@ -10,6 +9,7 @@ use plinth_types::{Key, Row, Value, Version};
 
 use super::compare::{holds, holds_without_key};
 use super::lookahead::{reads_values, requests};
+use crate::core::{KeyUpdate, KeyWrite};
 use crate::etcd::convert::{etcd_key_value, header, requested_version};
 
 /// The maximum number of operations in a branch: a write and a get.

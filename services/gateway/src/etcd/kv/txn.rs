@@ -3,14 +3,10 @@
 //! A request takes effect at most once, because an attempt is repeated only after the client library has proved that
 //! it did not commit. From the commit on, every error is reported as an unknown outcome.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use plinth_api::ErrorCode;
-use plinth_client::{KeyUpdate, Lease, Updated, timeline};
 use plinth_etcd::{PutRequest, PutResponse, Request, RequestOp, Response, TxnRequest, TxnResponse};
 use plinth_service::Failure;
-use plinth_system_config::Permission;
 use plinth_types::Key;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -22,13 +18,13 @@ use super::results::Rows;
 use super::single_key;
 use super::steps::Delivery;
 use super::validate::Footprint;
-use crate::access::{Charge, Quota};
 use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
-use crate::core::held_slot::HeldSlot;
 use crate::core::lease_ids::stored_lease_id;
-use crate::core::leases::{authorize_attachment, authorize_lease_keys};
+use crate::core::leases::authorize_attachments;
 use crate::core::memory::Reservation;
+use crate::core::view::View;
+use crate::core::{KeyUpdate, Updated, timeline};
 use crate::etcd::convert::etcd_key_range;
 use crate::etcd::error::Error;
 use crate::etcd::turns::Turns;
@@ -37,9 +33,8 @@ pub(crate) async fn put(
     scoped: &Scoped<'_>,
     turns: &Turns,
     request: PutRequest,
-    slot: &HeldSlot<'_>,
 ) -> Result<(PutResponse, Reservation), Error> {
-    let (response, memory) = run_in(scoped, turns, with_only(Request::Put(request)), slot).await?;
+    let (response, memory) = run(scoped, turns, with_only(Request::Put(request))).await?;
     match only_result(response) {
         Some(Response::Put(response)) => Ok((response, memory)),
         _ => Err(mismatch()),
@@ -61,16 +56,7 @@ pub(crate) async fn run(
     turns: &Turns,
     request: TxnRequest,
 ) -> Result<(TxnResponse, Reservation), Error> {
-    run_in(scoped, turns, request, &HeldSlot::default()).await
-}
-
-async fn run_in(
-    scoped: &Scoped<'_>,
-    turns: &Turns,
-    request: TxnRequest,
-    slot: &HeldSlot<'_>,
-) -> Result<(TxnResponse, Reservation), Error> {
-    match execute(scoped, turns, &request, Delivery::Whole, slot).await? {
+    match execute(scoped, turns, &request, Delivery::Whole).await? {
         (response, Rows::Included(memory)) => Ok((response, memory)),
         (_, Rows::Deferred(_)) => Err(mismatch()),
     }
@@ -82,41 +68,28 @@ pub(super) async fn execute(
     turns: &Turns,
     request: &TxnRequest,
     delivery: Delivery,
-    slot: &HeldSlot<'_>,
 ) -> Result<(TxnResponse, Rows), Error> {
     let footprint = Footprint::of(request)?;
-    for (permission, range) in footprint.accesses.iter().filter(|(_, range)| !range.is_empty()) {
-        match permission {
-            Permission::Read => scoped.authorize_read(range)?,
-            _ => scoped.principal().may(*permission, range)?,
-        }
-    }
+
+    // As in etcd, both branches are authorized before either is taken.
+    let view = scoped.view_of_accesses(&footprint.accesses)?;
     if scoped.principal().shares_leases() && !footprint.leases.is_empty() {
         let leases = Vec::from_iter(footprint.leases.iter().map(|id| stored_lease_id(None, *id)));
-        Box::pin(authorize_lease_keys(scoped, Permission::Write, &leases)).await?;
+        Box::pin(authorize_attachments(scoped, &leases)).await?;
     }
 
     // The first branch counts as attempted, like a conditional write of the HTTP API.
     count(scoped, &request.success);
     let deadline = Instant::now() + scoped.deadline();
 
-    // A quota refuses only the branch that is taken. Unless any branch fits, the Txn runs alone and is charged by its plan.
-    let quota = scoped.principal().quota().filter(|_| max_put_bytes(request) > 0);
-    let charge = quota.and_then(|quota| quota.try_charge(max_put_bytes(request)));
-    let uncharged = quota.filter(|_| charge.is_none()).map(|quota| (quota, slot));
-
     let mut _in_flight = None;
     if delivery == Delivery::Whole
-        && uncharged.is_none()
-        && let Some(mut update) = shareable_update(scoped, request, &footprint).await
+        && let Some(update) = shareable_update(scoped, request, &footprint)
     {
         let key = update.key.clone();
         let lease = update.lease;
-        if let Some(charge) = &charge {
-            update.observers.push(Arc::<Charge>::clone(charge));
-        }
         wait_for_turns(turns, &footprint, deadline).await?;
-        match scoped.database().update(update, deadline, scoped.deadline()).await? {
+        match scoped.update(update, deadline).await? {
             Updated::Alone(in_flight) => _in_flight = in_flight,
             Updated::Done { row, version } => {
                 let response = single_key::respond(request, &key, lease, row, version);
@@ -131,8 +104,7 @@ pub(super) async fn execute(
         }
     }
 
-    let charging = Charging { charge, uncharged };
-    let plan = decide(scoped, turns, request, &footprint, charging, delivery, deadline).await?;
+    let plan = decide(&view, turns, request, &footprint, delivery, deadline).await?;
     let has_committed = plan.writes();
     let (response, rows) =
         plan.respond().await.map_err(|error| error.after_commit(has_committed))?;
@@ -143,43 +115,18 @@ pub(super) async fn execute(
     Ok((response, rows))
 }
 
-/// Returns the most bytes of keys and values that a Txn puts, whichever branches it takes.
-fn max_put_bytes(txn: &TxnRequest) -> u64 {
-    let bytes = |request: &Request| match request {
-        Request::Put(put) => {
-            let listed = if put.lease == 0 { 0 } else { Lease::listed_bytes(put.key.len()) };
-            (put.key.len() + put.value.len() + listed) as u64
-        }
-        Request::Txn(nested) => max_put_bytes(nested),
-        Request::Range(_) | Request::DeleteRange(_) => 0,
-    };
-    let success: u64 = requests(&txn.success).map(bytes).sum();
-    success.max(requests(&txn.failure).map(bytes).sum())
-}
-
-/// Returns the update for a Txn that may join a group.
-///
-/// A lease refuses only the branch that is taken, so a Txn that it might refuse runs alone. So does one whose lease
-/// is not stored under the caller's own id, once its round has found that out.
-async fn shareable_update(
+/// Returns the update for a Txn that may join a group. One whose lease is not stored under the
+/// caller's own id runs alone, once its round has found that out.
+fn shareable_update(
     scoped: &Scoped<'_>,
     request: &TxnRequest,
     footprint: &Footprint,
 ) -> Option<KeyUpdate> {
-    let principal = scoped.principal();
-    let lease =
-        footprint.leases.first().map(|id| stored_lease_id(principal.etcd_lease_owner(), *id));
-    let update = single_key::update_of(request, lease)?;
     if footprint.leases.len() > 1 {
         return None;
     }
-
-    if let Some(lease) = lease
-        && !principal.shares_leases()
-    {
-        authorize_attachment(scoped, lease).await.ok()?;
-    }
-    Some(update)
+    let owner = scoped.principal().etcd_lease_owner();
+    single_key::update_of(request, footprint.leases.first().map(|id| stored_lease_id(owner, *id)))
 }
 
 /// Counts the operations of a branch for `/v1/top`.
@@ -199,56 +146,30 @@ fn count(scoped: &Scoped<'_>, branch: &[RequestOp]) {
     }));
 }
 
-/// The way in which a Txn counts towards a quota. At most one field is set.
-struct Charging<'q, 's> {
-    /// The charge that covers every branch.
-    charge: Option<Arc<Charge>>,
-    /// The quota to which each attempt's puts are charged, and the slot that is given up if that means waiting.
-    uncharged: Option<(&'q Arc<Quota>, &'q HeldSlot<'s>)>,
-}
-
 /// Returns a plan that has committed, or that writes nothing and has read at the latest version.
 async fn decide<'a, 'r>(
-    scoped: &'a Scoped<'a>,
+    view: &'a View<'a>,
     turns: &Turns,
     request: &'r TxnRequest,
     footprint: &Footprint,
-    charging: Charging<'_, '_>,
     mut delivery: Delivery,
     mut deadline: Instant,
 ) -> Result<Plan<'a, 'r>, Error> {
+    let scoped = view.scoped();
     let mut contender = Contender::new(scoped, turns, footprint);
     contender.wait_for_others(deadline).await?;
 
     loop {
-        let transaction = contender.begin(deadline);
+        let transaction = contender.begin(scoped, deadline);
         let reservation = contender.reserve(&transaction, request).await?;
 
         let (stage, mut has_lost) = (contender.stage(reservation.as_ref()), false);
         let needs_event = contender.needs_event();
         let mut result =
-            Plan::new(scoped, transaction.clone(), request, stage, needs_event, delivery).await;
+            Plan::new(view, transaction.clone(), request, stage, needs_event, delivery).await;
 
-        // Without a commit, the transaction would keep the charge for as long as its response is being sent.
-        if let Some(charge) = &charging.charge
-            && result.as_ref().is_ok_and(Plan::writes)
-        {
-            transaction.observe(charge);
-        }
-        if let Some((quota, slot)) = charging.uncharged {
-            let puts = result.as_ref().map(Plan::puts).unwrap_or_default();
-            if !puts.is_empty() {
-                let left = deadline.saturating_duration_since(Instant::now());
-                match Box::pin(quota.charge_puts(puts, 0, left, || slot.finish())).await {
-                    Ok(charge) => transaction.observe(&charge),
-                    Err(failure) => result = Err(failure.into()),
-                }
-            }
-        }
-
-        // The commit has time of its own, since one that is cut short has an unknown outcome.
         if result.as_ref().is_ok_and(Plan::writes)
-            && let Err(error) = transaction.commit_within(scoped.deadline()).await
+            && let Err(error) = transaction.commit().await
         {
             (result, has_lost) = (Err(error.into()), true);
         }

@@ -6,22 +6,19 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use plinth_api::leases::LeaseId;
-use plinth_client::ENDED_LEASE_WAIT;
 use plinth_etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use plinth_system_config::Permission;
 use tokio::time::{Instant, sleep};
 
-use super::requests::{guarded_leases, renew_alone, renew_open};
-use crate::core::lease_ids::etcd_lease_id;
-use crate::core::leases::{check_renewals, forget_holder, keys_refused, refused_renewals};
+use crate::core::ENDED_LEASE_WAIT;
+use crate::core::leases::keys_refused;
+use crate::core::numbered_leases::{Renewed, RenewedLease, authorize_renewals, renew_all};
 use crate::core::renewals::BATCH_LEASES;
 use crate::etcd::call::{Call, Effect, Requests, Responses};
+use crate::etcd::convert::header;
 use crate::etcd::error::Error;
 use crate::etcd::patience::{RETRY, patiently};
 
-/// A stream with more renewals at a time commits them itself, so that it cannot fill the queue of the others.
-const SHARED_LEASES: usize = 16;
 /// The longest that a renewal waits for others. The shortest TTL is 2 s.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 /// A renewal waits for at most this fraction of the time that its stream was idle. A client that renews leases one after
@@ -29,15 +26,6 @@ const MAX_DELAY: Duration = Duration::from_millis(50);
 const IDLE_PER_DELAY: u32 = 10;
 /// The batches of a stream that may wait for the check of their leases' keys. Beyond that, the stream reads no more requests.
 const WAITING_CHECKS: usize = 64;
-
-/// The outcome of a batch of renewals. A lease in none of the fields is having its keys removed.
-struct Renewed {
-    responses: BTreeMap<i64, LeaseKeepAliveResponse>,
-    /// The leases that have a key which the caller may not write.
-    refused: BTreeSet<i64>,
-    /// The leases whose keys could not be checked in time.
-    undecided: BTreeSet<i64>,
-}
 
 pub(in crate::etcd) async fn keep_alive(
     call: Call,
@@ -74,11 +62,11 @@ pub(in crate::etcd) async fn keep_alive(
                     continue;
                 }
                 let ended = (since.elapsed() >= ENDED_LEASE_WAIT).then_some(LeaseKeepAliveResponse { header: None, id, ttl: 0 });
-                let Some(response) = responses.get(&id).or(ended.as_ref()) else {
+                let Some(response) = responses.get(&id).map(|lease| response_for(id, *lease)).or(ended) else {
                     deferred.entry(id).or_insert((0, since)).0 += count;
                     continue;
                 };
-                for response in repeat_n(response, count).cloned() {
+                for response in repeat_n(response, count) {
                     yield LeaseKeepAliveResponse { header: call.complete(response.header), ..response };
                 }
             }
@@ -103,12 +91,13 @@ async fn await_check(call: &Call, requested: Vec<i64>) -> Result<Vec<i64>, Error
 }
 
 async fn authorize(call: &Call, ids: &BTreeSet<i64>) -> Result<(), Error> {
-    let (scoped, _) = call.admit_without_permit(Effect::Read).await?;
-    if refused_renewals(&scoped, &guarded_leases(&scoped, ids)).await?.is_empty() {
-        Ok(())
-    } else {
-        Err(keys_refused(Permission::Write).into())
-    }
+    Ok(authorize_renewals(&call.admit_renewal(Effect::Read).await?, ids).await?)
+}
+
+/// A lease that has ended has a TTL of 0.
+fn response_for(id: i64, lease: RenewedLease) -> LeaseKeepAliveResponse {
+    let ttl = lease.ttl.map_or(0, |ttl| ttl.seconds().cast_signed());
+    LeaseKeepAliveResponse { header: header(lease.revision), id, ttl }
 }
 
 /// Rounds down to milliseconds, because a timer would round up.
@@ -118,30 +107,6 @@ fn delay_after(idle: Duration) -> Duration {
 
 async fn renew(call: &Call, ids: &BTreeSet<i64>, delay: Duration) -> Result<Renewed, Error> {
     // Other clients may hold all permits. After a restart, more streams also renew at once than there are permits.
-    let (scoped, _write) = call.admit_without_permit(Effect::Write).await?;
-    scoped.principal().may_somewhere(Permission::Write)?;
-    let guarded = guarded_leases(&scoped, ids);
-    let check = check_renewals(&scoped, &guarded).await?;
-    let refused = BTreeSet::from_iter(check.refused.into_iter().map(etcd_lease_id));
-    let undecided = BTreeSet::from_iter(check.undecided.into_iter().map(etcd_lease_id));
-    let ids = &(&(ids - &refused) - &undecided);
-
-    let mut responses = if ids.len() > SHARED_LEASES {
-        let _permit = call.request_permit().await?;
-        renew_open(&scoped, ids, None).await?
-    } else {
-        renew_open(&scoped, ids, Some(delay)).await?
-    };
-
-    let rest: BTreeSet<i64> =
-        ids.iter().copied().filter(|id| !responses.contains_key(id)).collect();
-    if !rest.is_empty() {
-        let _permit = call.request_permit().await?;
-        responses.extend(Box::pin(renew_alone(&scoped, &rest)).await?);
-    }
-
-    let has_ended =
-        |id: &LeaseId| responses.get(&etcd_lease_id(*id)).is_some_and(|response| response.ttl == 0);
-    forget_holder(&scoped, &Vec::from_iter(guarded.into_iter().filter(has_ended)));
-    Ok(Renewed { responses, refused, undecided })
+    let scoped = call.admit_renewal(Effect::Write).await?;
+    Ok(renew_all(&scoped, ids, delay, call.timeout()).await?)
 }

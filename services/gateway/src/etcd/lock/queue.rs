@@ -14,10 +14,10 @@ use plinth_etcd::{
 };
 use plinth_types::{Key, KeyRange, Version};
 
-use crate::core::held_slot::HeldSlot;
 use crate::core::lease_ids::etcd_lease_text;
 use crate::core::locks::follow::Follower;
 use crate::core::locks::queue::{Place, Precedence, find_place};
+use crate::core::view::Moment;
 use crate::core::watch::{PreviousRows, WatchGroup};
 use crate::etcd::call::{Call, Effect};
 use crate::etcd::convert::{etcd_key_range, etcd_revision};
@@ -108,7 +108,7 @@ impl Queue {
     /// Returns the place of a contender, and the latest revision.
     async fn place(&self, key: &Bytes, create_revision: i64) -> Result<(Place, i64), Error> {
         let scoped = self.call.admit(Effect::Read).await?;
-        scoped.admit_read(&self.range())?;
+        scoped.view(&self.range(), Moment::LATEST).await?;
         let latest = scoped.latest_change().await?;
 
         let name = Key(self.prefix.slice(..self.prefix.len() - 1));
@@ -129,7 +129,7 @@ impl Queue {
         let scoped = patiently(|| self.call.admit(Effect::Read)).await?;
 
         // The revision may be old, and the read's own version needs no history.
-        let after = scoped.database().unchanged_span(revision).map_or(revision, |span| *span.end());
+        let after = scoped.latest_equivalent(revision);
         Ok(Follower(scoped.watches().in_group(
             scoped.principal(),
             &WatchGroup::default(),
@@ -145,10 +145,9 @@ impl Queue {
     async fn join(self, request: PutRequest) -> Result<Ticket, Error> {
         let put = || async {
             txn::put(
-                &*self.call.admit(Effect::Write).await?,
+                &self.call.admit(Effect::Write).await?,
                 &self.call.server().turns,
                 request.clone(),
-                &HeldSlot::default(),
             )
             .await
         };
@@ -175,7 +174,7 @@ impl Queue {
             ..RangeRequest::default()
         };
         let read =
-            || async { range::run(&*self.call.admit(Effect::Read).await?, request.clone()).await };
+            || async { range::run(&self.call.admit(Effect::Read).await?, request.clone()).await };
         let (mut response, _) = patiently(read).await?;
         Ok((response.kvs.pop(), revision_of(response.header)))
     }
@@ -280,7 +279,7 @@ async fn write_if_all(
 ) -> Result<TxnResponse, Error> {
     let success = vec![RequestOp { request: Some(write) }];
     let request = TxnRequest { compare, success, failure: Vec::new() };
-    Ok(txn::run(&*call.admit(Effect::Write).await?, &call.server().turns, request).await?.0)
+    Ok(txn::run(&call.admit(Effect::Write).await?, &call.server().turns, request).await?.0)
 }
 
 #[cfg(test)]

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 
 use plinth_service::Failure;
-use plinth_system_config::{Permission, ROOT_USER, user_of_etcd_name};
-use plinth_types::{Key, KeyRange};
+use plinth_system_config::{ROOT_USER, user_of_etcd_name};
+use plinth_types::Key;
 
 use super::accounts::Saver;
-use crate::access::{Owner, Principal, is_session};
-use crate::core::engine::Scoped;
+use crate::access::{Owner, Principal, Tenant, is_session};
+use crate::core::admission::Demand;
+use crate::core::copy::Copier;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
 use crate::gateway::Gateway;
@@ -46,19 +47,14 @@ impl Job {
     }
 
     /// A snapshot may take minutes, so each step checks the caller again.
-    pub(super) async fn authorize(&self) -> Result<Scoped<'_>, Error> {
+    pub(super) async fn authorize(&self) -> Result<Copier<'_>, Error> {
+        let engine = self.gateway.engine();
+        let admission = engine.admissions().admit(&Tenant::NONE, Demand::CONTINUATION).await?;
         let principal = match &self.requester {
             Requester::Etcd(call) => call.authenticate().await?,
             Requester::Http(exporter) => self.gateway.gatekeeper().refresh(&exporter.principal)?,
         };
-
-        if self.is_whole() {
-            principal.may_copy_everything()?;
-        } else {
-            principal.require_root()?;
-            principal.may(Permission::Read, &KeyRange::of_prefix(&self.prefix))?;
-        }
-        Ok(self.gateway.engine().scoped(principal))
+        Ok(Copier::new(engine.scoped(admission, principal), &self.prefix)?)
     }
 
     pub(super) async fn saver(&self, principal: &Principal) -> Result<Saver, Failure> {

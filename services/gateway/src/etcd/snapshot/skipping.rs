@@ -3,9 +3,9 @@
 //! A page that reaches such a key fails as a whole, and names the key. The rows before the key are
 //! then read again, and the rest of the range begins after it.
 
-use plinth_client::RowPage;
 use plinth_types::{Key, KeyRange};
 
+use crate::core::RowPage;
 use crate::etcd::error::Error;
 
 /// A page that may be followed by a damaged key.

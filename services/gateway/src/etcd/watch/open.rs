@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use plinth_api::ErrorCode;
 use plinth_api::storage::ChangeFilter;
-use plinth_client::LatestChange;
 use plinth_etcd::{Status, WatchAction, WatchCreateRequest, WatchRequest};
 use plinth_service::Failure;
 use plinth_types::{KeyRange, Version};
@@ -14,12 +13,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::events::Options;
 use super::machine::NewWatch;
+use crate::core::LatestChange;
 use crate::core::engine::Scoped;
 use crate::core::watch::{PreviousRows, RangeWatch, WatchGroup};
 use crate::etcd::call::{Call, Effect};
 use crate::etcd::convert::etcd_key_range;
 use crate::etcd::error::Error;
-use crate::etcd::kv::compaction::compaction_floor;
 use crate::etcd::patience::patiently;
 
 const NO_FLOOR: &str =
@@ -139,7 +138,7 @@ impl Opener<'_> {
                     Some(latest) => latest,
                     None => scoped.read_version().await?,
                 };
-                Ok(compaction_floor(&scoped, latest).await?)
+                Ok(scoped.compaction_floor(latest).await?)
             }
         };
 

@@ -13,7 +13,7 @@ use plinth_etcd::{Encoding, Event, KeyValue, WatchResponse};
 use plinth_types::{Key, LARGE_VALUE_LIMIT, Version};
 use prost::Message as _;
 
-use crate::core::watch::{piece_length, read_values};
+use crate::core::watch::piece_length;
 use crate::etcd::call::{Call, Effect, Responses};
 use crate::etcd::error::{Error, cut_off};
 use crate::etcd::output::{EVENTS_FIELD, Room};
@@ -133,7 +133,7 @@ async fn fill(call: &Call, events: &mut [Event]) -> Result<(), Error> {
     }
 
     let scoped = patiently(|| call.admit(Effect::Read)).await?;
-    match read_values(scoped.database(), &mut changes).await {
+    match scoped.watches().previous_values(scoped.principal()).read(&mut changes).await {
         Ok(()) => {}
         Err(failure) if failure.0.code == ErrorCode::Damaged => return Err(failure.into()),
         Err(_) => return Err(cut_off()),

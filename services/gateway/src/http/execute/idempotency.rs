@@ -7,12 +7,12 @@
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{ReadResult, TransactionAnswer};
 use plinth_api::leases::LeaseId;
-use plinth_client::{ClientError, Outcome, OutcomeRecord, Transaction};
 use plinth_service::Failure;
-use plinth_system_config::Permission;
 
 use crate::access::Owner;
 use crate::core::engine::Scoped;
+use crate::core::transaction::Transaction;
+use crate::core::{ClientError, Outcome, OutcomeRecord};
 use crate::errors::BodyError;
 use crate::http::request::{IdempotencyKey, ended, outcome_unknown, spares_other_attempts};
 
@@ -33,15 +33,15 @@ pub(super) struct Lookup<'a> {
 /// `idempotency_mismatch` if another request used the key, `transaction_ended` if this one was given up.
 pub(super) async fn look_up<'a>(
     scoped: &'a Scoped<'a>,
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     key: &'a IdempotencyKey,
 ) -> Result<Lookup<'a>, BodyError> {
     let owner = scoped.principal().owner();
-    let Some(identity) = owner.map(Owner::identity) else {
-        let [shared] = transaction.outcome_records([&key.id]).await?;
+    let [own, shared] = transaction.outcomes(&key.id).await?;
+    if owner.is_none() {
         return Ok(Lookup { key, owner, is_shared: true, earlier: replay(shared, key)? });
-    };
-    let [own, shared] = transaction.outcome_records([&key.id.owned_by(&identity), &key.id]).await?;
+    }
+
     let shared_stamp = shared.as_ref().map(|record| record.versionstamp);
     let earlier = match replay(own, key)? {
         None => replay(shared.filter(|record| !record.is_copy), key)?,
@@ -49,12 +49,6 @@ pub(super) async fn look_up<'a>(
     };
     let is_shared = earlier.as_ref().is_some_and(|earlier| earlier.versionstamp == shared_stamp);
     Ok(Lookup { key, owner, is_shared, earlier })
-}
-
-/// Returns true if the outcome of a request without mutations may be stored. If not, a retry reads again.
-pub(super) fn may_record_reads(scoped: &Scoped<'_>) -> bool {
-    scoped.principal().may_somewhere(Permission::Write).is_ok()
-        && !scoped.principal().quota().is_some_and(|quota| quota.is_full())
 }
 
 impl Lookup<'_> {
@@ -67,29 +61,24 @@ impl Lookup<'_> {
     /// Stores the request's results when the transaction commits.
     pub(super) fn record(
         &self,
-        transaction: &Transaction,
+        transaction: &Transaction<'_>,
         reads: &[ReadResult],
     ) -> Result<(), ClientError> {
         self.store(transaction, serde_json::to_value(reads).unwrap_or_default())
     }
 
     /// Stores that the request has not committed and never will.
-    pub(super) fn give_up(&self, transaction: &Transaction) -> Result<(), ClientError> {
+    pub(super) fn give_up(&self, transaction: &Transaction<'_>) -> Result<(), ClientError> {
         self.store(transaction, GIVEN_UP)
     }
 
     fn store(
         &self,
-        transaction: &Transaction,
+        transaction: &Transaction<'_>,
         answer: serde_json::Value,
     ) -> Result<(), ClientError> {
         let outcome = Outcome { fingerprint: self.key.fingerprint.clone(), answer };
-        match self.owner {
-            Some(owner) => {
-                transaction.set_outcome(&self.key.id.owned_by(&owner.identity()), &outcome)
-            }
-            None => transaction.set_outcome(&self.key.id, &outcome),
-        }
+        transaction.set_outcome(&self.key.id, &outcome)
     }
 }
 

@@ -5,23 +5,23 @@
 
 use plinth_api::Outcome;
 use plinth_api::gateway::{Begun, DeletePreview, KeyAnswer, Page, ReadResult, TransactionAnswer};
-use plinth_client::{Isolation, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
 use plinth_types::KeyRange;
 
-use super::idempotency::{look_up, may_record_reads};
+use super::idempotency::look_up;
 use super::leases::check_leases;
 use super::operations;
 use super::pages::{self, Content};
 use super::rows;
 use super::sessions::{LIFE, Sessions};
 use super::writes::{authorize, check_and_read};
-use crate::access::Growth;
 use crate::activity::{Access, Subject};
 use crate::core::engine::Scoped;
 use crate::core::leases::new_lease;
 use crate::core::memory::Reservation;
+use crate::core::transaction::{Suspended, Transaction};
+use crate::core::{FirstRead, Isolation};
 use crate::errors::{BodyError, failed, invalid};
 use crate::http::request::{
     IdempotencyKey, Plan, SessionId, Step, ended, outcome_unknown, undecided,
@@ -77,7 +77,7 @@ impl<'a> Interactive<'a> {
             number: context.runtime().random_u64(),
         };
         let owner = self.scoped.principal().owner().map(|owner| owner.identity().into_owned());
-        self.sessions.add(id.number, self.scoped.new_transaction(LIFE), owner)?;
+        self.sessions.add(id.number, self.scoped.begin(LIFE).suspend(), owner)?;
         let expires_in_ms = u64::try_from(LIFE.as_millis()).unwrap_or(u64::MAX);
         Ok(Begun { transaction: id.to_string(), expires_in_ms })
     }
@@ -95,15 +95,8 @@ impl<'a> Interactive<'a> {
         };
         self.count(&step);
 
-        let transaction = self.sessions.grow(number, step.retained_bytes())?.ok_or_else(ended)?;
-        // A step may read any key, so every transaction that is older than the end of an import begins again.
-        if self
-            .scoped
-            .may_read_at(&KeyRange::user_keys(), transaction.known_read_version())
-            .is_err()
-        {
-            return Err(failed(plinth_client::ClientError::TooOld));
-        }
+        let suspended = self.sessions.grow(number, step.retained_bytes())?.ok_or_else(ended)?;
+        let transaction = self.scoped.resume(&suspended)?;
         let mut reservation = self.scoped.begin_read(0).await?;
         Ok(Routed::Local(match step {
             Step::Get(key) => {
@@ -149,7 +142,7 @@ impl<'a> Interactive<'a> {
     async fn apply(
         &self,
         number: u64,
-        transaction: &Transaction,
+        transaction: &Transaction<'_>,
         plan: &Plan,
         reservation: &mut Reservation,
     ) -> Result<Vec<ReadResult>, BodyError> {
@@ -157,23 +150,13 @@ impl<'a> Interactive<'a> {
         let reads = check_and_read(transaction, plan, reservation).await?;
         check_leases(&self.scoped, transaction, &plan.actions).await?;
         operations::check_effects(transaction, &plan.actions).await?;
-        if let Some(quota) = self.scoped.principal().quota() {
-            let within = self.scoped.deadline();
-            let puts = plan.puts();
-            let mut growth = Box::pin(quota.growth(&puts, within)).await?;
-            growth.bytes += plan.lease_bytes();
-
-            // The commit is charged. A full user is asked now as well, so that its transaction outlives the refusal.
-            if growth.creates && quota.is_full() {
-                drop(Box::pin(quota.charge(growth, within)).await?);
-            }
-            self.sessions.add_growth(number, growth);
-        }
+        let change = |transaction: &Transaction<'_>| {
+            operations::change(transaction, &plan.actions, || new_lease(&self.scoped))
+        };
+        self.scoped.check_space(change).await?;
 
         // A concurrent commit on another thread must see all of the mutations or none.
-        let changed = self.sessions.mutate(number, plan.actions.len() > 1, |transaction| {
-            operations::change(transaction, &plan.actions, || new_lease(&self.scoped))
-        });
+        let changed = self.sessions.mutate(number, plan.actions.len() > 1, || change(transaction));
         changed.ok_or_else(ended)??;
         Ok(reads)
     }
@@ -189,7 +172,7 @@ impl<'a> Interactive<'a> {
             Routed::Remote(remote) => return Ok(Routed::Remote(remote)),
         };
         let committing = self.sessions.take(number)?;
-        let outcome = self.commit_once(committing.transaction(), committing.growth(), key).await;
+        let outcome = self.commit_once(committing.transaction(), key).await;
         let outcome = outcome.map_err(Failure::from);
         if outcome.as_ref().is_err_and(|failure| failure.0.outcome == Outcome::NotCommitted) {
             self.sessions.had_no_effect(number);
@@ -199,25 +182,21 @@ impl<'a> Interactive<'a> {
 
     async fn commit_once(
         &self,
-        transaction: &Transaction,
-        growth: Growth,
+        suspended: &Suspended,
         key: Option<&IdempotencyKey>,
     ) -> Result<TransactionAnswer, BodyError> {
+        let transaction = &self.scoped.resume(suspended)?;
         if let Some(key) = key {
             let lookup = look_up(&self.scoped, transaction, key).await?;
             if let Some(earlier) = lookup.earlier {
                 return Ok(earlier);
             }
-            if transaction.size() > 0 || may_record_reads(&self.scoped) {
+            if !transaction.is_read_only() || self.scoped.may_record_reads() {
                 lookup.record(transaction, &[])?;
             }
         }
 
-        if let Some(quota) = self.scoped.principal().quota() {
-            let charge = Box::pin(quota.charge(growth, self.scoped.deadline())).await?;
-            transaction.observe(&charge);
-        }
-        transaction.commit_within(self.scoped.deadline()).await?;
+        transaction.commit().await?;
         let versionstamp = transaction.versionstamp();
         let version = versionstamp.map(|stamp| stamp.version).or(transaction.known_read_version());
         Ok(TransactionAnswer {
@@ -232,8 +211,10 @@ impl<'a> Interactive<'a> {
     pub(crate) async fn settle(&self, key: &IdempotencyKey) -> Result<TransactionAnswer, Failure> {
         self.scoped.principal().check_no_import().map_err(outcome_unknown)?;
 
-        let settled =
-            self.scoped.database().run(self.scoped.deadline(), async |transaction: Transaction| {
+        let settled = self.scoped.transact(
+            FirstRead::Latest,
+            self.scoped.deadline(),
+            |transaction| async move {
                 let lookup = look_up(&self.scoped, &transaction, key).await?;
                 // A caller without a write grant has no mutations to fence, and may store nothing.
                 if lookup.earlier.is_none()
@@ -242,8 +223,9 @@ impl<'a> Interactive<'a> {
                     lookup.give_up(&transaction)?;
                 }
                 Ok::<_, BodyError>(lookup.earlier)
-            });
-        settled.await.map_err(|error| outcome_unknown(error.into()))?.ok_or_else(ended)
+            },
+        );
+        settled.await.map_err(outcome_unknown)?.value.ok_or_else(ended)
     }
 
     pub(crate) fn abort(&self, id: &str) -> Result<Routed<()>, Failure> {

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use plinth_api::ErrorCode;
-use plinth_api::locks::{AcquiredLock, LOCK_VALUE_LIMIT, LockStatus};
+use plinth_api::locks::{AcquiredLock, LockStatus};
 use plinth_api::storage::RowChange;
-use plinth_client::{ClientError, Transaction};
 use plinth_service::Failure;
 use plinth_system_config::Permission;
 use plinth_types::{Key, KeyRange, Version};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
+use crate::access::Purpose;
 use crate::core::engine::Scoped;
 use crate::core::locks::claim::{LockClaim, Standing};
 use crate::core::locks::follow::{Follower, WaitError};
-use crate::core::locks::queue::{Contender, PAGE_BYTES, find_holder, queue_range};
+use crate::core::locks::queue::{Contender, queue_range};
+use crate::core::locks::status::LockReading;
 use crate::core::watch::{Contact, Detail};
-use crate::errors::failed;
 
 /// How often a waiter without the watch grant reads the lock.
 const POLL: Duration = Duration::from_millis(200);
@@ -37,9 +37,17 @@ pub(crate) struct WakeUp {
     follower: Option<Box<Follower>>,
     /// True if the lock's key exists without a lease.
     pub(crate) is_occupied: bool,
+    /// True if the contender must pass the ordinary rate limits before it can advance.
+    pub(crate) is_throttled: bool,
 }
 
 impl WakeUp {
+    /// Returns the purpose of the next step. A release wakes only one waiter, which must not be kept
+    /// from taking over. Polls could use up the rate that renewals have to themselves.
+    pub(crate) fn purpose(&self) -> Purpose {
+        if self.follower.is_some() { Purpose::Renewal } else { Purpose::Ordinary }
+    }
+
     /// Returns when the contender may be able to advance.
     pub(crate) async fn wait(self) -> Result<(), Failure> {
         match self.follower {
@@ -63,6 +71,9 @@ pub(crate) async fn advance(
             Standing::Behind(key, version) => (key, version, false),
             Standing::Occupied(version) => (claim.name.clone(), version, true),
             Standing::Unsettled => continue,
+            Standing::Throttled => {
+                return Ok(Progress::Waits(WakeUp { is_throttled: true, ..WakeUp::default() }));
+            }
         };
 
         let mut follower = None;
@@ -73,7 +84,7 @@ pub(crate) async fn advance(
                 Err(failure) => return Err(failure),
             }
         }
-        return Ok(Progress::Waits(WakeUp { follower, is_occupied }));
+        return Ok(Progress::Waits(WakeUp { follower, is_occupied, is_throttled: false }));
     }
     Ok(Progress::Waits(WakeUp::default()))
 }
@@ -84,44 +95,6 @@ async fn follow(scoped: &Scoped<'_>, range: KeyRange, after: Version) -> Result<
         .range(scoped.principal(), range, Some(after), Detail::Ranges)
         .await
         .map(Follower)
-}
-
-/// The state of a lock at one version.
-pub(crate) struct LockReading {
-    pub(crate) status: LockStatus,
-    holder: Option<Contender>,
-}
-
-/// Returns the state of a lock at the latest version.
-pub(crate) async fn read(scoped: &Scoped<'_>, name: &Key) -> Result<LockReading, Failure> {
-    scoped.authorize_read(&queue_range(name))?;
-    scoped.admit_read(&KeyRange::single(name))?;
-    let memory = scoped.begin_read(PAGE_BYTES).await?;
-    let within = memory.time_left();
-    let deadline = Instant::now() + within;
-
-    let database = scoped.database();
-    let read = database.run(within, async |transaction: Transaction| {
-        let version = transaction.read_version().await?;
-        let mut status = LockStatus { held: false, value: None, token: None, version };
-        let Some(holder) = find_holder(scoped, name, version, deadline).await? else {
-            return Ok(LockReading { status, holder: None });
-        };
-
-        status.held = true;
-        let keys = holder.keys();
-        let rows = database.rows_at(&keys, version, LOCK_VALUE_LIMIT as u32, within).await?;
-        for (key, row) in keys.iter().zip(rows) {
-            let Some(row) = row else { continue };
-            if key == name {
-                status.token = row.changed;
-            } else if !row.is_value_omitted() {
-                status.value = Some(row.value);
-            }
-        }
-        Ok::<_, ClientError>(LockReading { status, holder: Some(holder) })
-    });
-    Box::pin(read).await.map_err(failed)
 }
 
 /// The state of a lock, with watches of the keys that may change it.

@@ -11,5 +11,4 @@ mod pages;
 pub(super) mod reads;
 mod rows;
 pub(super) mod sessions;
-mod standby_reads;
 pub(super) mod writes;

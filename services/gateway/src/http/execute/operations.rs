@@ -1,19 +1,20 @@
-//! Checks, reads and mutations on a transaction. Callers must have authorized them.
+//! Checks, reads and mutations on a transaction.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Action, DeletePreview, Operand, ReadResult};
 use plinth_api::leases::{KeyLease, LeaseId};
-use plinth_client::timeline::note_contention;
-use plinth_client::{ClientError, Isolation, RowOptions, RowRead, Transaction};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Mutation, Row, VALUE_LIMIT, Value};
 
 use super::pages::{self, Content};
 use super::rows::{self, check_read_size, read_many};
 use crate::core::memory::Reservation;
+use crate::core::timeline::note_contention;
+use crate::core::transaction::Transaction;
+use crate::core::{ClientError, Isolation, RowOptions, RowRead};
 use crate::errors::BodyError;
-use crate::http::request::{ANSWER_BYTES, Expected, Listing, MAX_ROWS, ReadSpec, max_range_bytes};
+use crate::http::request::{ANSWER_BYTES, Expected, ReadSpec, max_range_bytes};
 
 /// Ranges of one transaction that are read concurrently.
 const CONCURRENT: usize = 16;
@@ -21,7 +22,7 @@ const CONCURRENT: usize = 16;
 /// Fails if an atomic operation among the actions would not take effect. Call it before [`change`], so that the error names
 /// the mutation and an interactive transaction stays open.
 pub(super) async fn check_effects(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     actions: &[Action],
 ) -> Result<(), ClientError> {
     let effect = |action: &Action| match action.clone() {
@@ -39,7 +40,7 @@ pub(super) async fn check_effects(
 
 /// Buffers mutations in the transaction. `new_lease` supplies the id for each key written with a TTL.
 pub(super) fn change(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     actions: &[Action],
     new_lease: impl Fn() -> LeaseId,
 ) -> Result<(), ClientError> {
@@ -69,7 +70,7 @@ pub(super) fn change(
 /// Performs reads concurrently and returns their results in the requested order. Afterwards `reservation` covers the
 /// results.
 pub(super) async fn read(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     wanted: &[ReadSpec],
     reservation: &mut Reservation,
 ) -> Result<Vec<ReadResult>, BodyError> {
@@ -86,7 +87,6 @@ pub(super) async fn read(
     let ranges = stream::iter(ranges.collect::<Vec<_>>())
         .map(|wanted| read_range(transaction.clone(), wanted, share))
         .buffered(CONCURRENT)
-        .map_err(BodyError::from)
         .try_fold((Vec::new(), 0), async |(mut results, mut bytes), result| {
             bytes += result.as_ref().map_or(0, ReadResult::size);
             check_read_size(bytes)?;
@@ -106,10 +106,10 @@ pub(super) async fn read(
 }
 
 async fn read_range(
-    transaction: Transaction,
+    transaction: Transaction<'_>,
     wanted: ReadSpec,
     limit_bytes: usize,
-) -> Result<Option<ReadResult>, ClientError> {
+) -> Result<Option<ReadResult>, BodyError> {
     let ReadSpec::Range { range, limit, reverse } = wanted else { return Ok(None) };
     // One row more than requested shows whether there are more.
     let rows = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -123,7 +123,7 @@ async fn read_range(
 
 /// Fails with `check_failed` at the first check that does not hold. `reservation` grows to cover the keys' values.
 pub(super) async fn check(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     checks: &[(Key, Expected)],
     reservation: &mut Reservation,
 ) -> Result<(), BodyError> {
@@ -184,7 +184,7 @@ fn check_failed(index: usize, key: &Key, expected: &Expected, row: Option<&Row>)
 
 /// Reads a key as the transaction sees it.
 pub(super) async fn get(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     key: &Key,
     reservation: &mut Reservation,
 ) -> Result<RowRead, BodyError> {
@@ -195,14 +195,13 @@ pub(super) async fn get(
 
 /// Counts the keys that deleting a range would remove, without adding a read conflict.
 pub(super) async fn preview(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     range: &KeyRange,
     reservation: &mut Reservation,
 ) -> Result<DeletePreview, Failure> {
-    let listing = Listing::new(Some(range.clone()), Some(MAX_ROWS), false, None)?;
+    let listing = pages::preview_listing(range)?;
     let (content, isolation) = (Content::KeysOnly, Isolation::Snapshot);
     let page =
         pages::in_transaction(transaction, &listing, content, isolation, reservation).await?;
-    let (would_delete, more) = (page.rows.len() as u64, page.cursor.is_some());
-    Ok(DeletePreview { would_delete, more, version: page.version })
+    Ok(page.preview())
 }

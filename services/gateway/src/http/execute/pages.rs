@@ -1,17 +1,19 @@
-//! Reads pages of a range within the response budget. Callers must have authorized the range.
+//! Reads pages of a range within the response budget.
 
 use std::time::Duration;
 
-use plinth_api::gateway::{KeyPage, Page};
+use plinth_api::gateway::{DeletePreview, KeyPage, Page};
 use plinth_api::{ErrorCode, Retry};
-use plinth_client::{ClientError, Isolation, RowOptions, RowPage, Transaction};
 use plinth_service::Failure;
 use plinth_types::{KEY_LIMIT, KeyRange, KeyRow, LARGE_VALUE_LIMIT, Version};
 
 use super::rows;
 use crate::core::memory::Reservation;
+use crate::core::transaction::Transaction;
+use crate::core::view::View;
+use crate::core::{Isolation, RowOptions, RowPage};
 use crate::errors::failed;
-use crate::http::request::{ANSWER_BYTES, Cursor, Listing};
+use crate::http::request::{ANSWER_BYTES, Cursor, Listing, MAX_ROWS};
 
 /// Most pages have fewer bytes than this. Only the others reserve [`ANSWER_BYTES`].
 const USUAL_BYTES: usize = 512 << 10;
@@ -42,11 +44,37 @@ impl ListedRows {
         let keys = self.rows.into_iter().map(rows::listed_key).collect();
         KeyPage { keys, cursor: self.cursor, version: self.version }
     }
+
+    /// Summarizes the page of a [`preview_listing`].
+    pub(super) fn preview(self) -> DeletePreview {
+        let would_delete = self.rows.len() as u64;
+        DeletePreview { would_delete, more: self.cursor.is_some(), version: self.version }
+    }
+}
+
+/// Returns the listing that shows how many keys deleting a range would remove.
+pub(super) fn preview_listing(range: &KeyRange) -> Result<Listing, Failure> {
+    Listing::new(Some(range.clone()), Some(MAX_ROWS), false, None)
+}
+
+/// Reads a page outside a transaction.
+pub(super) async fn of_view(
+    view: &View<'_>,
+    listing: &Listing,
+    content: Content,
+    reservation: &mut Reservation,
+) -> Result<ListedRows, Failure> {
+    let pager = &view.pager(listing.version, reservation.time_left());
+    let read = |range: KeyRange, options: RowOptions, within| async move {
+        pager.read(&range, options, within).await.map_err(|failure| explain(listing, failure))
+    };
+    let page = read_page(listing, content, reservation, read).await?;
+    Ok(with_cursor(listing, page, pager.version().await?))
 }
 
 /// Reads a page as a transaction sees it.
 pub(super) async fn in_transaction(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     listing: &Listing,
     content: Content,
     isolation: Isolation,
@@ -56,15 +84,14 @@ pub(super) async fn in_transaction(
     let read = |range: KeyRange, options: RowOptions, _| async move {
         let options = RowOptions { isolation, ..options };
         let page = transaction.get_row_range(&range, options).await;
-        page.map_err(|error| explain(listing, error))
+        page.map_err(|error| explain(listing, error.into()))
     };
     let page = read_page(listing, content, reservation, read).await?;
     Ok(with_cursor(listing, page, transaction.read_version().await.map_err(failed)?))
 }
 
 /// Retrying an expired cursor cannot help, so the error says what does.
-fn explain(listing: &Listing, error: ClientError) -> Failure {
-    let mut failure = failed(error);
+fn explain(listing: &Listing, mut failure: Failure) -> Failure {
     if listing.version.is_some() && failure.0.code == ErrorCode::TransactionTooOld {
         failure = Failure::from((*failure.0).but_retry(Retry::BeginAgain));
         failure.0.detail =
@@ -74,13 +101,13 @@ fn explain(listing: &Listing, error: ClientError) -> Failure {
     failure
 }
 
-pub(super) fn with_cursor(listing: &Listing, page: RowPage, version: Version) -> ListedRows {
+fn with_cursor(listing: &Listing, page: RowPage, version: Version) -> ListedRows {
     let cursor = page.rest.map(|rest| Cursor { version, rest, reverse: listing.reverse }.to_text());
     ListedRows { rows: page.rows, cursor, version }
 }
 
 /// Reads a page with one or two calls of `read`, which must be at the same version. It is given the time left.
-pub(super) async fn read_page<F>(
+async fn read_page<F>(
     listing: &Listing,
     content: Content,
     reservation: &mut Reservation,

@@ -2,55 +2,39 @@
 
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
 use plinth_api::gateway::{
     DeletePreview, KeyAnswer, KeyCount, KeyPage, Page, RangeChanges, WatchedChange,
 };
 use plinth_api::storage::RowChange;
-use plinth_client::{Database, Freshness, Isolation};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};
-use tokio::time::Instant;
 
 use super::pages::{self, Content, ListedRows};
 use super::rows;
-use super::{operations, standby_reads};
 use crate::core::engine::Scoped;
 use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
-use crate::core::point_read;
-use crate::core::watch::{RangeWatch, piece_length, read_values};
-use crate::errors::failed;
+use crate::core::view::Moment;
+use crate::core::watch::{PreviousValues, RangeWatch, piece_length};
 use crate::http::request::Listing;
 
 pub(crate) async fn get(
     scoped: &Scoped<'_>,
     key: Key,
-    freshness: Freshness,
+    moment: Moment,
 ) -> Result<(KeyAnswer, Reservation), Failure> {
-    if let Some(view) = scoped.standby_view().await? {
-        return Box::pin(standby_reads::get(scoped, key, view)).await;
-    }
-    let (found, reservation) = point_read::latest(scoped, &key, freshness).await?;
+    let range = KeyRange::single(&key);
+    let view = scoped.view(&range, moment).await?;
+    let (found, reservation) = view.get(&key).await?;
     Ok((rows::answer(key, found)?, reservation))
 }
 
-/// Reads a key as it was at a version.
-pub(crate) async fn get_at(
-    scoped: &Scoped<'_>,
-    key: Key,
-    version: Version,
-) -> Result<(KeyAnswer, Reservation), Failure> {
-    let (found, reservation) = point_read::at(scoped, &key, version).await?;
-    Ok((rows::answer(key, found)?, reservation))
-}
-
-/// Reads a page at its cursor's version, at `at`, or else at the latest version.
+/// Reads a page at its cursor's version, or else at `moment`.
 pub(crate) async fn list(
     scoped: &Scoped<'_>,
     listing: Listing,
-    at: Option<Version>,
+    moment: Moment,
 ) -> Result<(Page, Reservation), Failure> {
-    let (rows, reservation) = list_rows(scoped, &listing, at, Content::Values).await?;
+    let (rows, reservation) = list_rows(scoped, &listing, moment, Content::Values).await?;
     Ok((rows.with_values(), reservation))
 }
 
@@ -58,50 +42,25 @@ pub(crate) async fn list(
 pub(crate) async fn list_keys(
     scoped: &Scoped<'_>,
     listing: Listing,
-    at: Option<Version>,
+    moment: Moment,
 ) -> Result<(KeyPage, Reservation), Failure> {
-    let (rows, reservation) = list_rows(scoped, &listing, at, Content::KeysOnly).await?;
+    let (rows, reservation) = list_rows(scoped, &listing, moment, Content::KeysOnly).await?;
     Ok((rows.keys_only(), reservation))
 }
 
 async fn list_rows(
     scoped: &Scoped<'_>,
     listing: &Listing,
-    at: Option<Version>,
+    moment: Moment,
     content: Content,
 ) -> Result<(ListedRows, Reservation), Failure> {
-    if let Some(view) = scoped.standby_view().await? {
-        return Box::pin(standby_reads::list_rows(scoped, listing, content, view)).await;
-    }
-    scoped.admit_read(&listing.range)?;
-    scoped.may_read_at(&listing.range, at.or(listing.version))?;
-    let database = scoped.database();
+    let view = scoped.view(&listing.range, moment).await?;
     let mut reservation = scoped.begin_read(0).await?;
-    let has_history = KeyRange::user_keys().covers(&listing.range);
-    if let Some(version) = at.or(listing.version.filter(|_| has_history)) {
-        let read = |range: KeyRange, options, within| async move {
-            database.rows_as_of(&range, version, options, within).await.map_err(failed)
-        };
-        match pages::read_page(listing, content, &mut reservation, read).await {
-            // The ordinary read below works with storages that keep no history, and reports an expired cursor with
-            // the code that clients expect.
-            Err(Failure(problem)) if at.is_none() && problem.code == ErrorCode::HistoryGone => {}
-            page => {
-                let rows = pages::with_cursor(listing, page?, version);
-                if at.is_some() {
-                    hold_history(scoped, listing, &rows);
-                }
-                return Ok((rows, reservation));
-            }
-        }
+    let rows = pages::of_view(&view, listing, content, &mut reservation).await?;
+    if moment.at.is_some() {
+        hold_history(scoped, listing, &rows);
     }
-    let transaction = scoped.new_transaction(reservation.time_left());
-    if let Some(version) = listing.version {
-        transaction.set_read_version(version);
-    }
-    let isolation = Isolation::Snapshot;
-    let rows = pages::in_transaction(&transaction, listing, content, isolation, &mut reservation);
-    Ok((rows.await?, reservation))
+    Ok((rows, reservation))
 }
 
 /// Keeps the version of a listing readable until its last page.
@@ -115,28 +74,14 @@ fn hold_history(scoped: &Scoped<'_>, listing: &Listing, page: &ListedRows) {
     }
 }
 
-/// Counts the keys of a range at `at`, or else at the latest version.
+/// Counts the keys of a range.
 pub(crate) async fn count(
     scoped: &Scoped<'_>,
     range: &KeyRange,
-    at: Option<Version>,
+    moment: Moment,
 ) -> Result<KeyCount, Failure> {
-    if let Some(view) = scoped.standby_view().await? {
-        return standby_reads::count(scoped, range, view).await;
-    }
-    scoped.admit_read(range)?;
-    scoped.may_read_at(range, at)?;
-    let (database, within) = (scoped.database(), scoped.deadline());
-    let (version, count) = match at {
-        Some(version) => (version, database.count_as_of(range, version, within).await),
-        None => {
-            let began = Instant::now();
-            let version = scoped.read_version().await?;
-            let left = within.saturating_sub(began.elapsed());
-            (version, database.count_at(range, version, left).await)
-        }
-    };
-    Ok(KeyCount { count: count.map_err(failed)?, version })
+    let (count, version) = scoped.view(range, moment).await?.count().await?;
+    Ok(KeyCount { count, version })
 }
 
 /// Counts the keys that deleting a range would remove.
@@ -144,21 +89,21 @@ pub(crate) async fn preview(
     scoped: &Scoped<'_>,
     range: &KeyRange,
 ) -> Result<DeletePreview, Failure> {
-    scoped.admit_read(range)?;
-    let transaction = scoped.new_transaction(scoped.deadline());
-    operations::preview(&transaction, range, &mut scoped.begin_read(0).await?).await
+    let listing = pages::preview_listing(range)?;
+    let (rows, _) = list_rows(scoped, &listing, Moment::LATEST, Content::KeysOnly).await?;
+    Ok(rows.preview())
 }
 
 /// The result of a long poll.
 pub(crate) enum Polled {
     Whole(RangeChanges),
     /// The changes up to a version, some of whose previous values must still be read.
-    InPieces(Pieces, Version),
+    InPieces(Box<Pieces>, Version),
 }
 
 /// Changes whose previous values are read as fast as the client takes them.
 pub(crate) struct Pieces {
-    database: Database,
+    values: PreviousValues,
     rest: std::vec::IntoIter<RowChange>,
 }
 
@@ -171,7 +116,7 @@ impl Pieces {
     pub(crate) async fn next(&mut self) -> Result<Vec<WatchedChange>, Failure> {
         let length = piece_length(self.rest.as_slice().iter().map(whole_size));
         let mut changes: Vec<RowChange> = self.rest.by_ref().take(length).collect();
-        read_values(&self.database, &mut changes).await?;
+        self.values.read(&mut changes).await?;
         Ok(changes.into_iter().map(rows::change).collect())
     }
 }
@@ -201,8 +146,9 @@ pub(crate) async fn poll(
 
     let version = watch.version();
     if lack_values(&changes) {
-        let pieces = Pieces { database: scoped.database().clone(), rest: changes.into_iter() };
-        return Ok((Polled::InPieces(pieces, version), reservation));
+        let values = scoped.watches().previous_values(scoped.principal());
+        let pieces = Pieces { values, rest: changes.into_iter() };
+        return Ok((Polled::InPieces(Box::new(pieces), version), reservation));
     }
     let changes = changes.into_iter().map(rows::change).collect();
     Ok((Polled::Whole(RangeChanges { changes, version }), reservation))
@@ -210,12 +156,13 @@ pub(crate) async fn poll(
 
 /// Returns the memory for the events of one stream, which outlives the request.
 pub(crate) async fn event_buffer(scoped: &Scoped<'_>) -> Result<EventBuffer, Failure> {
-    Ok(EventBuffer { database: scoped.database().clone(), reservation: scoped.reserve(0).await? })
+    let values = scoped.watches().previous_values(scoped.principal());
+    Ok(EventBuffer { values, reservation: scoped.reserve(0).await? })
 }
 
 /// The part of the response budget that a stream holds while it sends a large value.
 pub(crate) struct EventBuffer {
-    database: Database,
+    values: PreviousValues,
     reservation: Reservation,
 }
 
@@ -232,7 +179,7 @@ impl EventBuffer {
             self.reservation.grow_to(changes.iter().map(whole_size).sum()).await?;
         }
         if needs_read {
-            read_values(&self.database, &mut changes).await?;
+            self.values.read(&mut changes).await?;
         }
         Ok(changes.into_iter().map(rows::change).collect())
     }

@@ -4,12 +4,13 @@ use plinth_api::ErrorCode;
 use plinth_api::gateway::{Item, KeyAnswer, KeyFields, ListedKey, WatchedChange};
 use plinth_api::leases::LeaseId;
 use plinth_api::storage::{READ_BATCH_KEYS, RowChange};
-use plinth_client::{Isolation, RowRead, Transaction};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRow, Row};
 
 use crate::core::lease_ids::lease_hash;
 use crate::core::memory::{Reservation, UNCOUNTED_BYTES};
+use crate::core::transaction::Transaction;
+use crate::core::{Isolation, RowRead};
 use crate::errors::BodyError;
 use crate::http::request::READ_BYTES;
 
@@ -62,7 +63,7 @@ fn hash_text(id: LeaseId) -> String {
 /// # Errors
 /// `limit_exceeded` if the values have more than [`READ_BYTES`].
 pub(super) async fn read_many(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     keys: &[Key],
     needs_value: impl Fn(usize, &Row) -> bool,
     (reservation, other_bytes): (&mut Reservation, usize),

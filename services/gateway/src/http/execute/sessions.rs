@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use plinth_api::ErrorCode;
-use plinth_client::Transaction;
 use plinth_service::Failure;
 use tokio::time::Instant;
 
-use crate::access::Growth;
+use crate::core::transaction::Suspended;
 use crate::http::request::{ended, undecided};
 
 /// How long an interactive transaction lives: as long as its read version may stay readable.
@@ -29,14 +28,13 @@ pub(crate) struct Bounds {
 }
 
 /// The interactive transactions of a gateway.
-pub(crate) struct Sessions {
+pub(crate) struct Sessions<T = Suspended> {
     bounds: Bounds,
-    kept: Mutex<Kept>,
+    kept: Mutex<Kept<T>>,
 }
 
-#[derive(Default)]
-struct Kept {
-    sessions: BTreeMap<u64, Session>,
+struct Kept<T> {
+    sessions: BTreeMap<u64, Session<T>>,
     /// Numbers in the order in which they expire. Some are gone already.
     expiries: VecDeque<(Instant, u64)>,
     bytes: usize,
@@ -45,17 +43,15 @@ struct Kept {
     remembered: VecDeque<u64>,
 }
 
-struct Session {
-    transaction: Transaction,
+struct Session<T> {
+    transaction: T,
     owner: Option<String>,
     /// What counts of it in [`Kept::bytes`].
     bytes: usize,
-    /// The charge to its owner's quota that its commit needs.
-    growth: Growth,
 }
 
-impl Kept {
-    fn remove(&mut self, number: u64) -> Option<Session> {
+impl<T> Kept<T> {
+    fn remove(&mut self, number: u64) -> Option<Session<T>> {
         let session = self.sessions.remove(&number)?;
         self.bytes -= session.bytes;
         Some(session)
@@ -84,13 +80,20 @@ impl Kept {
     }
 }
 
-impl Sessions {
-    pub(crate) fn new(bounds: Bounds) -> Sessions {
-        Sessions { bounds, kept: Mutex::default() }
+impl<T: Clone> Sessions<T> {
+    pub(crate) fn new(bounds: Bounds) -> Sessions<T> {
+        let kept = Kept {
+            sessions: BTreeMap::new(),
+            expiries: VecDeque::new(),
+            bytes: 0,
+            without_effect: BTreeSet::new(),
+            remembered: VecDeque::new(),
+        };
+        Sessions { bounds, kept: Mutex::new(kept) }
     }
 
     /// Acts on those whose time is not over.
-    fn with<T>(&self, act: impl FnOnce(&mut Kept, Instant) -> T) -> T {
+    fn with<R>(&self, act: impl FnOnce(&mut Kept<T>, Instant) -> R) -> R {
         let now = Instant::now();
         let mut kept = self.kept.lock();
         kept.forget_expired(now);
@@ -104,7 +107,7 @@ impl Sessions {
     pub(super) fn add(
         &self,
         number: u64,
-        transaction: Transaction,
+        transaction: T,
         owner: Option<String>,
     ) -> Result<(), Failure> {
         self.with(|kept, now| {
@@ -116,7 +119,7 @@ impl Sessions {
             }
             let until = now + LIFE;
             kept.expiries.push_back((until, number));
-            let session = Session { transaction, owner, bytes: 0, growth: Growth::default() };
+            let session = Session { transaction, owner, bytes: 0 };
             kept.sessions.insert(number, session);
             Ok(())
         })
@@ -127,16 +130,17 @@ impl Sessions {
         self.with(|kept, _| kept.sessions.get(&number)?.owner.clone())
     }
 
-    /// Runs `change` on an open transaction while no commit can take it. A failed batch may be partly buffered, so it
+    /// Runs `change` if the transaction is open, while no commit can take it. A failed batch may be partly buffered, so it
     /// aborts the transaction.
     pub(super) fn mutate<E>(
         &self,
         number: u64,
         is_batch: bool,
-        change: impl FnOnce(&Transaction) -> Result<(), E>,
+        change: impl FnOnce() -> Result<(), E>,
     ) -> Option<Result<(), E>> {
         self.with(|kept, _| {
-            let result = change(&kept.sessions.get(&number)?.transaction);
+            kept.sessions.get(&number)?;
+            let result = change();
             if result.is_err() && is_batch {
                 kept.remove(number);
                 kept.had_no_effect(number);
@@ -149,7 +153,7 @@ impl Sessions {
     ///
     /// # Errors
     /// `overloaded`: all of them together have written too much. None where there is no such one.
-    pub(super) fn grow(&self, number: u64, bytes: usize) -> Result<Option<Transaction>, Failure> {
+    pub(super) fn grow(&self, number: u64, bytes: usize) -> Result<Option<T>, Failure> {
         self.with(|kept, _| {
             let Some(session) = kept.sessions.get_mut(&number) else { return Ok(None) };
             let most = self.bounds.bytes;
@@ -164,22 +168,13 @@ impl Sessions {
         })
     }
 
-    /// Adds to the charge that an open transaction's commit needs.
-    pub(super) fn add_growth(&self, number: u64, growth: Growth) {
-        self.with(|kept, _| {
-            if let Some(session) = kept.sessions.get_mut(&number) {
-                session.growth.include(growth);
-            }
-        });
-    }
-
     /// The transaction, to be committed. Unless [`Sessions::had_no_effect`] is told otherwise, it is
     /// taken to be committed from now on. What it has written counts until the commit is over.
     ///
     /// # Errors
     /// `transaction_ended` where it is known to have had no effect; else it may have been committed,
     /// and it is `commit_unknown_result`.
-    pub(super) fn take(&self, number: u64) -> Result<Committing<'_>, Failure> {
+    pub(super) fn take(&self, number: u64) -> Result<Committing<'_, T>, Failure> {
         self.with(|kept, _| match kept.sessions.remove(&number) {
             Some(session) => Ok(Committing { sessions: self, session }),
             None if kept.without_effect.contains(&number) => Err(ended()),
@@ -205,22 +200,18 @@ impl Sessions {
 }
 
 /// A transaction that is being committed.
-pub(super) struct Committing<'a> {
-    sessions: &'a Sessions,
-    session: Session,
+pub(super) struct Committing<'a, T: Clone> {
+    sessions: &'a Sessions<T>,
+    session: Session<T>,
 }
 
-impl Committing<'_> {
-    pub(super) fn transaction(&self) -> &Transaction {
+impl<T: Clone> Committing<'_, T> {
+    pub(super) fn transaction(&self) -> &T {
         &self.session.transaction
     }
-
-    pub(super) fn growth(&self) -> Growth {
-        self.session.growth
-    }
 }
 
-impl Drop for Committing<'_> {
+impl<T: Clone> Drop for Committing<'_, T> {
     fn drop(&mut self) {
         self.sessions.with(|kept, _| kept.bytes -= self.session.bytes);
     }
@@ -228,32 +219,25 @@ impl Drop for Committing<'_> {
 
 #[cfg(test)]
 mod tests {
-    use plinth_client::Database;
-    use plinth_runtime::{Runtime, Scope};
-    use plinth_service::{Peers, Sender, Transport};
     use tokio::time::advance;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn transactions_are_bounded_in_number_and_bytes_and_go_with_their_time() {
-        let (scope, _end) = Scope::new();
-        let peers = Peers::new(Transport::new(Runtime::real(), scope.clone(), &Sender::default()));
-        let database = Database::new(&Runtime::real(), &scope, peers, vec![]);
         let sessions = Sessions::new(Bounds { transactions: 2, bytes: 100 });
-        let begin = || database.begin(LIFE);
         let code = |failure: Failure| failure.0.code;
-        assert!(sessions.add(1, begin(), None).is_ok());
+        assert!(sessions.add(1, (), None).is_ok());
         advance(LIFE / 2).await;
-        assert!(sessions.add(2, begin(), None).is_ok());
-        assert_eq!(sessions.add(3, begin(), None).map_err(code), Err(ErrorCode::Overloaded));
+        assert!(sessions.add(2, (), None).is_ok());
+        assert_eq!(sessions.add(3, (), None).map_err(code), Err(ErrorCode::Overloaded));
         assert!(sessions.grow(1, 60).is_ok_and(|found| found.is_some()));
         assert!(sessions.grow(2, 40).is_ok_and(|found| found.is_some()));
         assert_eq!(sessions.grow(2, 1).map(drop).map_err(code), Err(ErrorCode::Overloaded));
         assert!(sessions.grow(9, 1).is_ok_and(|found| found.is_none()), "no such one");
         advance(LIFE / 2).await;
         assert!(sessions.grow(1, 0).unwrap().is_none(), "its time is over");
-        assert!(sessions.add(3, begin(), None).is_ok() && sessions.grow(2, 0).unwrap().is_some());
+        assert!(sessions.add(3, (), None).is_ok() && sessions.grow(2, 0).unwrap().is_some());
         assert!(sessions.grow(3, 60).is_ok_and(|found| found.is_some()), "its bytes are free");
         let committing = sessions.take(2).expect("it is there");
         assert_eq!(sessions.grow(3, 40).map(drop).map_err(code), Err(ErrorCode::Overloaded));
@@ -264,12 +248,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_what_is_known_to_have_had_no_effect_is_said_to_have_ended() {
-        let (scope, _end) = Scope::new();
-        let peers = Peers::new(Transport::new(Runtime::real(), scope.clone(), &Sender::default()));
-        let database = Database::new(&Runtime::real(), &scope, peers, vec![]);
         let sessions = Sessions::new(Bounds { transactions: 9, bytes: 100 });
         for number in 1..=4 {
-            sessions.add(number, database.begin(LIFE), None).expect("room");
+            sessions.add(number, (), None).expect("room");
         }
         let told = |number| sessions.take(number).map(drop).map_err(|failure| failure.0.code);
         assert_eq!((told(1), told(2)), (Ok(()), Ok(())));

@@ -6,19 +6,18 @@ use std::time::Duration;
 use plinth_api::Retry;
 use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
 use plinth_api::leases::{KeyLease, LeaseId};
-use plinth_client::{FirstRead, Transaction};
 use plinth_service::Failure;
 use plinth_types::{LARGE_VALUE_LIMIT, Version};
 use tokio::sync::Mutex;
 
-use super::idempotency::{Lookup, before_lookup, look_up, may_record_reads};
+use super::idempotency::{Lookup, before_lookup, look_up};
 use super::leases::check_leases;
 use super::operations::{change, check, check_effects, read};
-use crate::access::RECORD_BYTES;
+use crate::core::FirstRead;
 use crate::core::engine::Scoped;
-use crate::core::held_slot::HeldSlot;
 use crate::core::leases::new_lease;
 use crate::core::memory::Reservation;
+use crate::core::transaction::{Committed, Transaction};
 use crate::errors::{BodyError, failed, invalid};
 use crate::http::request::{
     IdempotencyKey, Plan, max_range_bytes, outcome_unknown, spares_other_attempts,
@@ -29,7 +28,6 @@ pub(crate) async fn transact(
     scoped: &Scoped<'_>,
     plan: &Plan,
     key: Option<&IdempotencyKey>,
-    slot: &HeldSlot<'_>,
 ) -> Result<(TransactionAnswer, Reservation), Failure> {
     admit(scoped, plan).await.map_err(before_lookup(key))?;
     // A retry loads the first attempt's results from their record, which is one value.
@@ -40,7 +38,7 @@ pub(crate) async fn transact(
     } else {
         scoped.reserve(bytes).await.map_err(before_lookup(key))?
     });
-    let (answer, _) = commit_plan(scoped, plan, key, false, Some(&reservation), slot).await?;
+    let (answer, _) = commit_plan(scoped, plan, key, false, Some(&reservation)).await?;
     Ok((answer, reservation.into_inner()))
 }
 
@@ -49,7 +47,6 @@ pub(crate) async fn write(
     scoped: &Scoped<'_>,
     plan: &Plan,
     key: Option<&IdempotencyKey>,
-    slot: &HeldSlot<'_>,
 ) -> Result<Written, Failure> {
     admit(scoped, plan).await.map_err(before_lookup(key))?;
     let (grants_lease, existing) = match plan.actions.as_slice() {
@@ -57,7 +54,7 @@ pub(crate) async fn write(
         [Action::SetLeased(_, _, KeyLease::Granted(id))] => (false, Some(*id)),
         _ => (false, None),
     };
-    let (answer, granted) = commit_plan(scoped, plan, key, grants_lease, None, slot).await?;
+    let (answer, granted) = commit_plan(scoped, plan, key, grants_lease, None).await?;
     let versionstamp = answer.versionstamp.unwrap_or_default();
     Ok(Written { version: answer.version, versionstamp, lease: granted.or(existing) })
 }
@@ -80,24 +77,20 @@ async fn time_left(scoped: &Scoped<'_>, reservation: Option<&Mutex<Reservation>>
 
 /// Commits an authorized plan exactly once, retrying after conflicts. With `reports_lease`, also returns the id of
 /// the one lease that the plan grants. A plan with reads needs a `reservation`, which each attempt adjusts.
-async fn commit_plan(
-    scoped: &Scoped<'_>,
+async fn commit_plan<'s>(
+    scoped: &'s Scoped<'s>,
     plan: &Plan,
     key: Option<&IdempotencyKey>,
     reports_lease: bool,
     reservation: Option<&Mutex<Reservation>>,
-    slot: &HeldSlot<'_>,
 ) -> Result<(TransactionAnswer, Option<LeaseId>), Failure> {
-    let (database, within) = (scoped.database(), time_left(scoped, reservation).await);
-    let is_looked_up = AtomicBool::new(false);
+    let is_looked_up = &AtomicBool::new(false);
+    let records_reads = &AtomicBool::new(key.is_some() && scoped.may_record_reads());
     let first_read = if key.is_some() { FirstRead::Latest } else { plan.first_read() };
 
     // Steps that a blind write skips are boxed, because every request moves this future several times.
-    let committed = database.run_from(first_read, within, async |transaction: Transaction| {
+    let attempt = |transaction: Transaction<'s>| async move {
         is_looked_up.store(false, Ordering::Relaxed);
-        if scoped.principal().reads_system_keys() {
-            transaction.read_system_keys();
-        }
 
         // A retry returns the recorded response and writes nothing.
         let mut lookup = match key {
@@ -108,10 +101,11 @@ async fn commit_plan(
             reports_lease.then(|| lookup.as_ref().map_or_else(|| new_lease(scoped), Lookup::lease));
         if let Some(earlier) = lookup.as_mut().and_then(|lookup| lookup.earlier.take()) {
             scoped.context().runtime().mark("gateway.outcome_given_again");
-            return Ok((transaction, earlier, lease));
+            return Ok((earlier, lease));
         }
         is_looked_up.store(true, Ordering::Relaxed);
-        let mut lookup = lookup.filter(|_| !plan.actions.is_empty() || may_record_reads(scoped));
+        let lookup =
+            lookup.filter(|_| !plan.actions.is_empty() || records_reads.load(Ordering::Relaxed));
 
         // Checks and reads see the data from before the mutations.
         let reads = if plan.checks.is_empty() && plan.reads.is_empty() {
@@ -123,19 +117,6 @@ async fn commit_plan(
             let mut reservation = scoped.reserve(0).await?;
             Box::pin(check_and_read(&transaction, plan, &mut reservation)).await?
         };
-
-        // Charge the quota after the lookup, so that a retry of the write that filled the quota still reports its success.
-        if let Some(quota) = scoped.principal().quota()
-            && (plan.stores() || (lookup.is_some() && !reads.is_empty()))
-        {
-            let bytes = record_bytes(plan, lookup.is_some(), &reads);
-            match Box::pin(quota.charge_puts(plan.puts(), bytes, within, || slot.finish())).await {
-                Ok(charge) => transaction.observe(&charge),
-                // A read is served without a record, and its retry reads again.
-                Err(_) if plan.actions.is_empty() => lookup = None,
-                Err(failure) => return Err(BodyError::from(failure)),
-            }
-        }
 
         check_leases(scoped, &transaction, &plan.actions).await?;
         if plan.has_atomics() {
@@ -150,28 +131,31 @@ async fn commit_plan(
             lookup.record(&transaction, &reads)?;
         }
         let answer = TransactionAnswer { version, versionstamp: None, reads };
-        Ok::<_, BodyError>((transaction, answer, lease))
-    });
+        Ok::<_, BodyError>((answer, lease))
+    };
 
-    let (transaction, mut answer, lease) = committed.await.map_err(|error| {
-        explain(Failure::from(error), key.is_some(), is_looked_up.load(Ordering::Relaxed))
-    })?;
+    let committed = loop {
+        let within = time_left(scoped, reservation).await;
+        match scoped.transact(first_read, within, attempt).await {
+            // A read is served without a record, and its retry reads again.
+            Err(Failure(problem))
+                if plan.actions.is_empty()
+                    && problem.facts.contains_key("quota")
+                    && records_reads.swap(false, Ordering::Relaxed) => {}
+            committed => break committed,
+        }
+    };
+    let Committed { value: (mut answer, lease), versionstamp } = committed
+        .map_err(|failure| explain(failure, key.is_some(), is_looked_up.load(Ordering::Relaxed)))?;
 
     if plan.grants() > 0 {
         scoped.expiry().granted();
     }
-    if let Some(stamp) = transaction.versionstamp() {
+    if let Some(stamp) = versionstamp {
         answer.version = stamp.version;
         answer.versionstamp = Some(stamp);
     }
     Ok((answer, lease))
-}
-
-/// Returns about the bytes that a plan stores beside its keys and values. An idempotency key's record has the results of
-/// its reads.
-fn record_bytes(plan: &Plan, is_recorded: bool, reads: &[ReadResult]) -> u64 {
-    let read_bytes: usize = reads.iter().map(ReadResult::size).sum();
-    plan.lease_bytes() + if is_recorded { RECORD_BYTES + read_bytes as u64 } else { 0 }
 }
 
 /// Returns the error for a plan that has failed, with or without an idempotency key.
@@ -189,7 +173,7 @@ fn explain(failure: Failure, has_key: bool, is_looked_up: bool) -> Failure {
 /// Evaluates a plan's checks and performs its reads. Afterwards `reservation` covers only the results, so that a
 /// commit holds no more memory than it needs.
 pub(super) async fn check_and_read(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     plan: &Plan,
     reservation: &mut Reservation,
 ) -> Result<Vec<ReadResult>, BodyError> {
@@ -206,6 +190,7 @@ fn is_settled(is_looked_up: bool, Failure(problem): &Failure) -> bool {
 }
 
 /// Checks that the caller may read and write every range that a plan does, and that the plan means what its sender expects.
+/// The transaction would refuse the same ranges, but only after its checks and its reads.
 pub(super) async fn authorize(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Failure> {
     plan.read_ranges().try_for_each(|range| scoped.authorize_read(&range))?;
     scoped.authorize_writes(plan.write_ranges())?;

@@ -21,7 +21,7 @@ pub(crate) use input::{IDEMPOTENCY_KEY, Parsed};
 pub(crate) use locks::{GetLock, PostLock};
 pub(crate) use plinth_service::NoBody;
 pub(crate) use reads::{
-    Format, GetKey, GetKeys, GetLease, KeyRead, KeyWatchRequest, Moment, RangeWatchRequest,
+    Format, GetKey, GetKeys, GetLease, KeyRead, KeyWatchRequest, RangeWatchRequest,
 };
 pub(crate) use sessions::{Envelope, InSession, SessionRead, SessionWrite};
 pub(crate) use writes::{Atomic, Delete, IdempotencyHeader, Put};

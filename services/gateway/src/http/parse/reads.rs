@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use http::{HeaderMap, header};
-use plinth_client::Freshness;
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Version, parse_duration};
 
 use super::input::{Input, Parse};
+use crate::core::Freshness;
+use crate::core::view::Moment;
 use crate::core::watch::Detail;
 use crate::errors::invalid;
 use crate::http::request::{Expected, Listing};
@@ -134,21 +135,6 @@ impl Parse for GetKey {
             _ => return Err(invalid("value", "give only one of value, value_b64 and absent")),
         };
         Ok(GetKey::Watch(KeyWatchRequest { key, seen, wait: wait(input)? }))
-    }
-}
-
-/// The state that a read asks for.
-#[derive(Clone, Copy)]
-pub(crate) struct Moment {
-    /// The version to read at, instead of the latest.
-    pub(crate) at: Option<Version>,
-    pub(crate) freshness: Freshness,
-}
-
-impl Moment {
-    /// Returns true if a standby may serve the read.
-    pub(crate) fn accepts_stale_data(self) -> bool {
-        self.freshness == Freshness::Stale && self.at.is_none()
     }
 }
 

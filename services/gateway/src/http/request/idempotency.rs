@@ -3,11 +3,11 @@
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{Change, Operand, TransactionRequest};
 use plinth_api::leases::LeaseId;
-use plinth_client::IdempotencyId;
 use plinth_service::Failure;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
+use crate::core::IdempotencyId;
 use crate::errors::{failed, invalid};
 
 /// A caller's idempotency key with the fingerprint of its request.

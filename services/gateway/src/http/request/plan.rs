@@ -7,14 +7,13 @@ use plinth_api::gateway::{
     Action, Change, Checking, Comparison, Operand, Operating, Reading, Setting,
 };
 use plinth_api::leases::KeyLease;
-use plinth_client::FirstRead;
 use plinth_service::Failure;
 use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT};
 
 use super::condition::Expected;
 use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, max_bytes, range_of};
-use crate::access::{Put, PutKind, RECORD_BYTES};
 use crate::activity::{Access, Subject};
+use crate::core::FirstRead;
 use crate::errors::invalid;
 
 /// The limit on the checks, reads and mutations of one request.
@@ -164,24 +163,6 @@ impl Plan {
         writes.map(|it| (Access::Write, it)).chain(reads.map(|it| (Access::Read, it)))
     }
 
-    /// Returns true if any mutation is not a removal.
-    pub(crate) fn stores(&self) -> bool {
-        !self
-            .actions
-            .iter()
-            .all(|action| matches!(action, Action::Clear(_) | Action::ClearRange(_)))
-    }
-
-    /// Returns the mutations that may store a value.
-    pub(crate) fn puts(&self) -> Vec<Put> {
-        self.actions.iter().filter_map(put_of).collect()
-    }
-
-    /// Returns about the bytes of the rows of the leases that the plan grants.
-    pub(crate) fn lease_bytes(&self) -> u64 {
-        self.grants() as u64 * RECORD_BYTES
-    }
-
     /// Returns the bytes of the mutations' keys and values.
     pub(crate) fn written_bytes(&self) -> usize {
         self.actions.iter().map(size).sum()
@@ -302,25 +283,6 @@ fn changed(action: &Action) -> KeyRange {
         }
         Action::ClearRange(range) => range.clone(),
     }
-}
-
-fn put_of(action: &Action) -> Option<Put> {
-    let (key, value, kind) = match action {
-        Action::Clear(_)
-        | Action::ClearRange(_)
-        | Action::Atomic(_, AtomicOp::CompareAndClear, _) => return None,
-        Action::Atomic(key, AtomicOp::AppendIfFits, value) => (key, value, PutKind::Append),
-        Action::StampedKey(key, _, value) => (key, value, PutKind::Create),
-        Action::SetLeased(key, value, KeyLease::New { .. }) => (key, value, PutKind::Leased(None)),
-        Action::SetLeased(key, value, KeyLease::Granted(id)) => {
-            (key, value, PutKind::Leased(Some(*id)))
-        }
-        // The result of any other atomic operation is no longer than the longer of its inputs.
-        Action::Set(key, value)
-        | Action::Atomic(key, _, value)
-        | Action::StampedValue(key, value, _) => (key, value, PutKind::Replace),
-    };
-    Some(Put { key: key.clone(), value_bytes: value.0.len(), kind })
 }
 
 fn size(action: &Action) -> usize {

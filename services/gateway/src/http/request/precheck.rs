@@ -1,13 +1,13 @@
 //! Permanent errors that can be reported while the cluster's users are unknown.
 
 use plinth_api::gateway::Action;
-use plinth_client::ClientError;
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Value, Versionstamp};
 
 use super::errors::ended;
 use super::plan::Plan;
 use super::session::SessionId;
+use crate::core::ClientError;
 use crate::errors::{failed, system_key};
 
 /// Chooses the error for a request that cannot be authenticated yet, so that its caller does not retry in vain.

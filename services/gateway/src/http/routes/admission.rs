@@ -16,21 +16,23 @@ use tokio::time::Instant;
 use super::forward::ON_BEHALF_OF;
 use crate::access::{AccessGuard, Credentials, Purpose, RECENT_CHECK, Tenant};
 use crate::activity::RequestLabel;
-use crate::core::admission::WritePermit;
+use crate::core::admission::{Admission, Demand, Effect};
 use crate::core::engine::Scoped;
 use crate::core::pool::Claim;
-use crate::core::write_queue::{PendingWrite, WriteSlot};
+use crate::core::write_queue::PendingWrite;
 use crate::http::execute::interactive::Interactive;
-use crate::http::parse::{IDEMPOTENCY_KEY, Moment};
+use crate::http::parse::IDEMPOTENCY_KEY;
 use crate::http::request::{IdempotencyKey, Plan, Precheck, outcome_unknown};
 use crate::http::state::HttpGateway;
+
+/// The largest body of a renewal. It holds the longest value of a lock with every byte escaped.
+const RENEWAL_BODY_BYTES: usize = 32 << 10;
 
 /// An extractor that waits for its user's rate limits before the body is read. It then holds one of the gateway's request
 /// permits until the handler returns.
 pub(super) struct Admitted {
     gateway: HttpGateway,
-    _permit: Claim,
-    _write: Option<WritePermit>,
+    admission: Admission,
     /// The tenant's share of the memory for bodies, once a large write has reached the queue.
     body: OnceLock<Claim>,
     client: Option<SocketAddr>,
@@ -47,7 +49,7 @@ pub(super) struct Admitted {
     body_bytes: Option<usize>,
 }
 
-/// As [`Admitted`], for the renewal of a lease.
+/// As [`Admitted`], for a request that renews a lease. One with a large body counts as ordinary.
 pub(super) struct Renewing(pub(super) Admitted);
 
 /// As [`Admitted`], for a request that ends a transaction. It has no rate limit, since refusing it would waste the requests
@@ -71,8 +73,8 @@ impl FromRequestParts<HttpGateway> for Readmission {
 }
 
 impl Readmission {
-    pub(super) async fn admit(&self) -> Result<Admitted, Failure> {
-        Admitted::new(&self.parts, &self.gateway, Some(Purpose::Ordinary)).await
+    pub(super) async fn admit(&self, purpose: Purpose) -> Result<Admitted, Failure> {
+        Admitted::new(&self.parts, &self.gateway, Some(purpose)).await
     }
 }
 
@@ -86,7 +88,9 @@ impl FromRequestParts<HttpGateway> for Admitted {
 impl FromRequestParts<HttpGateway> for Renewing {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, gateway: &HttpGateway) -> Result<Self, Failure> {
-        Admitted::new(parts, gateway, Some(Purpose::Renewal)).await.map(Renewing)
+        let is_large = content_length(parts).is_some_and(|bytes| bytes > RENEWAL_BODY_BYTES);
+        let purpose = if is_large { Purpose::Ordinary } else { Purpose::Renewal };
+        Admitted::new(parts, gateway, Some(purpose)).await.map(Renewing)
     }
 }
 
@@ -147,25 +151,18 @@ impl Admitted {
 
         // The gateway that forwards a request has counted it.
         let purpose = purpose.filter(|_| !is_service);
-        if let Some(purpose) = purpose {
-            tenant.pace(purpose, gateway.config().rate_wait(None)).await.map_err(refuse)?;
-        }
-        let permit = gateway.request_permit(&tenant, None).await.map_err(refuse)?;
+        let effect = if parts.method.is_safe() { Effect::Read } else { Effect::Write };
+        let demand = Demand { purpose, effect, needs_permit: true, timeout: None };
+        let admission = gateway.engine().admissions().admit(&tenant, demand).await;
+        let admission = admission.map_err(|refusal| refuse(refusal.into()))?;
         tenant.charge(body_bytes.unwrap_or(0));
-
-        let write = (!parts.method.is_safe()).then(|| gateway.write_gate().enter());
-        if matches!(write, Some(None)) {
-            let detail = "this gateway is about to stop, and is finishing the backup";
-            return Err(refuse(Failure::new(ErrorCode::NotReady, detail)));
-        }
 
         let on_behalf_of = is_service.then(|| parts.headers.get(ON_BEHALF_OF)).flatten();
         let on_behalf_of =
             on_behalf_of.map(|name| String::from_utf8_lossy(name.as_bytes()).into_owned());
         Ok(Admitted {
             gateway: gateway.clone(),
-            _permit: permit,
-            _write: write.flatten(),
+            admission,
             body: OnceLock::new(),
             client,
             tenant,
@@ -225,8 +222,10 @@ impl Admitted {
             principal => principal?,
         };
         self.access_guard.admit(&principal);
+        let engine = self.gateway.engine();
         if self.tenant.is_user() {
-            return Ok(self.gateway.engine().scoped(principal.with_tenant(self.tenant.clone())));
+            let principal = principal.with_tenant(self.tenant.clone());
+            return Ok(engine.scoped_within(&self.admission, principal));
         }
 
         // A gateway that has just started or thawed may recognize the user `anonymous` only now. The request must not wait
@@ -234,34 +233,25 @@ impl Admitted {
         let principal = self.gateway.tenants().assign(principal, self.client);
         if let Some(purpose) = self.purpose {
             let tenant = principal.tenant();
-            tenant.pace(purpose, Duration::ZERO).await.map_err(refuse)?;
+            engine
+                .admissions()
+                .pace(tenant, purpose, Some(Duration::ZERO))
+                .await
+                .map_err(refuse)?;
             tenant.charge(self.body_bytes.unwrap_or(0));
         }
-        Ok(self.gateway.engine().scoped(principal))
-    }
-
-    /// As [`Admitted::authenticate`], for a read that a standby may be able to serve.
-    pub(super) async fn authenticate_read(
-        &self,
-        request: &(impl Precheck + Sync + ?Sized),
-        moment: Moment,
-    ) -> Result<Scoped<'_>, Failure> {
-        let mut scoped = self.authenticate(request).await?;
-        if moment.accepts_stale_data() {
-            scoped.accept_stale_data();
-        }
-        Ok(scoped)
+        Ok(engine.scoped_within(&self.admission, principal))
     }
 
     /// Waits until a plan may run. One that only reads never waits.
-    pub(super) async fn queue_write<'a>(
+    pub(super) async fn queue_write(
         &self,
-        scoped: &Scoped<'a>,
+        scoped: &mut Scoped<'_>,
         plan: &Plan,
         key: Option<&IdempotencyKey>,
-    ) -> Result<Option<WriteSlot<'a>>, Failure> {
+    ) -> Result<(), Failure> {
         if plan.actions.is_empty() {
-            return Ok(None);
+            return Ok(());
         }
 
         // An earlier request with the same key may have committed.

@@ -9,10 +9,10 @@ use plinth_api::{
     ErrorCode, HEADER_INCARNATION, HEADER_SERVED_BY, HEADER_VERSION, Problem, Target, TimeLimit,
     TransportError, coordinator,
 };
-use plinth_client::timeline::{self, Stage};
 use plinth_service::Failure;
 use tower::ServiceExt as _;
 
+use crate::core::timeline::{self, Stage};
 use crate::http::execute::interactive::Remote;
 use crate::http::parse::Envelope;
 use crate::http::request::ended;

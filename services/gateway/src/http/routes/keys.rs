@@ -13,12 +13,12 @@ use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
 use super::document::Listed;
 use super::watches;
-use crate::core::held_slot::HeldSlot;
+use crate::core::view::Moment;
 use crate::http::execute::leased_keys;
 use crate::http::execute::reads;
 use crate::http::execute::writes;
 use crate::http::parse::documented::{DeleteQuery, GetQuery, KeyQuery, ListQuery, PutQuery};
-use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, Moment, NoBody, Parsed, Put};
+use crate::http::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, NoBody, Parsed, Put};
 use crate::http::request::{IdempotencyKey, Plan};
 use crate::http::respond;
 use crate::http::state::HttpGateway;
@@ -64,11 +64,9 @@ async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<
     match request {
         GetKey::Read(KeyRead { key, freshness, at, format }) => {
             let request = async {
-                let scoped = admitted.authenticate_read(&key, Moment { at, freshness }).await?;
-                let (answer, reservation) = match at {
-                    None => reads::get(&scoped, key, freshness).await?,
-                    Some(version) => Box::pin(reads::get_at(&scoped, key, version)).await?,
-                };
+                let scoped = admitted.authenticate(&key).await?;
+                let (answer, reservation) =
+                    reads::get(&scoped, key, Moment { at, freshness }).await?;
                 Ok(respond::until_sent(reservation, respond::value(answer, &format)?))
             };
             admitted.observe("get", pin!(request)).await
@@ -96,25 +94,25 @@ async fn get_keys(
         GetKeys::Read(read) => get_key(admitted, Parsed(GetKey::Read(read))).await,
         GetKeys::List(listing, moment) => {
             let request = async {
-                let scoped = admitted.authenticate_read(&listing.range, moment).await?;
-                let (page, reservation) = reads::list(&scoped, listing, moment.at).await?;
+                let scoped = admitted.authenticate(&listing.range).await?;
+                let (page, reservation) = reads::list(&scoped, listing, moment).await?;
                 Ok(respond::until_sent(reservation, respond::json(page.version, page)))
             };
             admitted.observe("list", pin!(request)).await
         }
         GetKeys::KeysOnly(listing, moment) => {
             let request = async {
-                let scoped = admitted.authenticate_read(&listing.range, moment).await?;
+                let scoped = admitted.authenticate(&listing.range).await?;
                 let (page, reservation) =
-                    Box::pin(reads::list_keys(&scoped, listing, moment.at)).await?;
+                    Box::pin(reads::list_keys(&scoped, listing, moment)).await?;
                 Ok(respond::until_sent(reservation, respond::json(page.version, page)))
             };
             admitted.observe("list", pin!(request)).await
         }
         GetKeys::Count(range, moment) => {
             let request = async {
-                let scoped = admitted.authenticate_read(&range, moment).await?;
-                let count = Box::pin(reads::count(&scoped, &range, moment.at)).await?;
+                let scoped = admitted.authenticate(&range).await?;
+                let count = Box::pin(reads::count(&scoped, &range, moment)).await?;
                 Ok(respond::json(count.version, count))
             };
             admitted.observe("count", pin!(request)).await
@@ -160,10 +158,10 @@ async fn write(
     key: Option<&IdempotencyKey>,
 ) -> Result<Response, Failure> {
     let request = async {
-        let scoped = admitted.authenticate(plan).await?;
-        let slot = HeldSlot::new(admitted.queue_write(&scoped, plan, key).await?);
-        let result = writes::write(&scoped, plan, key, &slot).await;
-        slot.finish();
+        let mut scoped = admitted.authenticate(plan).await?;
+        admitted.queue_write(&mut scoped, plan, key).await?;
+        let result = writes::write(&scoped, plan, key).await;
+        scoped.finish_write();
         respond::written(result)
     };
     admitted.observe(operation, pin!(request)).await

@@ -12,6 +12,7 @@ use super::admission::{Admitted, Renewing};
 use super::codes::{COMMIT, ONCE, READ};
 use crate::core::lease_list;
 use crate::core::lease_query::LeaseQuery;
+use crate::core::lease_requests::{renew_lease, show_lease};
 use crate::core::leases::revoke_lease;
 use crate::http::execute::leases;
 use crate::http::parse::{GetLease, IdempotencyHeader, Parsed};
@@ -83,8 +84,7 @@ async fn renew(
     _: Parsed<()>,
 ) -> Answer<LeaseAnswer> {
     let id = parsed(&id)?;
-    let request =
-        async { leases::renew_lease(&admitted.authenticate(&()).await?, id).await.map(Json) };
+    let request = async { renew_lease(&admitted.authenticate(&()).await?, id).await.map(Json) };
     admitted.observe("lease renew", pin!(request)).await
 }
 
@@ -101,7 +101,7 @@ async fn lease(
 ) -> Answer<LeaseStatus> {
     let id = parsed(&id)?;
     let request =
-        async { leases::lease(&admitted.authenticate(&()).await?, id, after, at).await.map(Json) };
+        async { show_lease(&admitted.authenticate(&()).await?, id, after, at).await.map(Json) };
     admitted.observe("lease get", pin!(request)).await
 }
 

@@ -2,6 +2,9 @@
 //!
 //! A request that waits is admitted anew for each step, and holds no request permit in between. Many waiters could
 //! otherwise keep the holder from renewing or releasing the lock.
+//!
+//! A request for a lock passes its user's rate limits as a renewal, so that other traffic cannot
+//! cost the user its leader. A step that stores a ticket or a value must pass the ordinary ones too.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,10 +19,12 @@ use plinth_types::Key;
 use tokio::time::{Instant, sleep, timeout_at};
 use utoipa_axum::routes;
 
-use super::admission::{Admitted, Readmission};
+use super::admission::{Admitted, Readmission, Renewing};
 use super::codes::{COMMIT, READ};
+use crate::access::Purpose;
+use crate::core::lease_requests::renew_lease;
 use crate::core::locks::claim::LockClaim;
-use crate::http::execute::leases::renew_lease;
+use crate::core::locks::status::read_lock;
 use crate::http::execute::locks::{self, LockWatch, Progress};
 use crate::http::parse::{GetLock, Parsed, PostLock};
 use crate::http::respond::{self, events};
@@ -53,25 +58,19 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
     request_body = AcquireLock,
     responses((status = 200, description = "The lease holds the lock", body = AcquiredLock)))]
 async fn acquire(
-    admitted: Admitted,
+    Renewing(admitted): Renewing,
     readmission: Readmission,
     Parsed(head): Parsed<PostLock>,
     Json(request): Json<AcquireLock>,
 ) -> Result<Response, Failure> {
     let claim = LockClaim::new(head.name, request)?;
     let began = Instant::now();
-    let first_step = async {
-        let scoped = admitted.authenticate(&claim.name).await?;
-        claim.authorize(&scoped)?;
-        let renewed = renew_lease(&scoped, claim.lease).await?;
-
-        // The lease must outlast the wait, and leave a new holder time to renew it.
-        let wait = head.wait.min(Duration::from_secs(renewed.ttl.seconds()) / 3);
-        let progress = locks::advance(&scoped, &claim, !wait.is_zero()).await?;
-        Ok::<_, Failure>((progress, began + wait))
-    };
-    let (progress, deadline) = admitted.observe("lock", Box::pin(first_step).as_mut()).await?;
-    drop(admitted);
+    let (mut progress, mut wait) = first_step(admitted, &claim, head.wait).await?;
+    if matches!(&progress, Progress::Waits(wake_up) if wake_up.is_throttled) {
+        let admitted = readmission.admit(Purpose::Ordinary).await?;
+        (progress, wait) = first_step(admitted, &claim, head.wait).await?;
+    }
+    let deadline = began + wait;
 
     let mut response = match progress {
         Progress::Holds(lock) => return Ok(Json(lock).into_response()),
@@ -90,12 +89,30 @@ async fn acquire(
     request_body = AcquireLock,
     responses((status = 200, description = "The lease holds the lock", body = AcquiredLock)))]
 async fn acquire_b64(
-    admitted: Admitted,
+    admitted: Renewing,
     readmission: Readmission,
     head: Parsed<PostLock>,
     request: Json<AcquireLock>,
 ) -> Result<Response, Failure> {
     acquire(admitted, readmission, head, request).await
+}
+
+/// Renews the lease and advances the contender. Also returns how long the request may wait.
+async fn first_step(
+    admitted: Admitted,
+    claim: &LockClaim,
+    wait: Duration,
+) -> Result<(Progress, Duration), Failure> {
+    let step = async {
+        let scoped = admitted.authenticate(&claim.name).await?;
+        claim.authorize(&scoped)?;
+        let renewed = renew_lease(&scoped, claim.lease).await?;
+
+        // The lease must outlast the wait, and leave a new holder time to renew it.
+        let wait = wait.min(Duration::from_secs(renewed.ttl.seconds()) / 3);
+        Ok((locks::advance(&scoped, claim, !wait.is_zero()).await?, wait))
+    };
+    admitted.observe("lock", Box::pin(step).as_mut()).await
 }
 
 async fn wait_for_turn(
@@ -114,10 +131,16 @@ async fn wait_for_turn(
         if Instant::now() >= deadline {
             break;
         }
+        let purpose = wake_up.purpose();
         let Ok(woken) = timeout_at(deadline, wake_up.wait()).await else { break };
         woken?;
 
-        let admitted = readmission.admit().await?;
+        // A waiter that is held up keeps its place, and its next request renews the lease.
+        let admitted = match timeout_at(deadline, readmission.admit(purpose)).await {
+            Ok(Err(failure)) if failure.0.code == ErrorCode::Overloaded => break,
+            Ok(admitted) => admitted?,
+            Err(_) => break,
+        };
         let step = async {
             let scoped = admitted.authenticate(&claim.name).await?;
             claim.authorize(&scoped)?;
@@ -155,7 +178,7 @@ async fn status(
 ) -> Result<Response, Failure> {
     let GetLock { name, is_stream } = request;
     if !is_stream {
-        let read = async { locks::read(&admitted.authenticate(&name).await?, &name).await };
+        let read = async { read_lock(&admitted.authenticate(&name).await?, &name).await };
         let status = admitted.observe("lock get", pin!(read)).await?.status;
         return Ok(respond::json(status.version, status));
     }
@@ -185,16 +208,16 @@ async fn open_stream(
 ) -> Result<Result<LockWatch, Failure>, Failure> {
     let scoped = admitted.authenticate(name).await?;
     LockWatch::authorize(&scoped, name)?;
-    match events::opened(locks::read(&scoped, name).await)? {
+    match events::opened(read_lock(&scoped, name).await)? {
         Ok(reading) => LockWatch::after(&scoped, name, reading).await.map(Ok),
         Err(failure) => Ok(Err(failure)),
     }
 }
 
 async fn read_and_watch(readmission: &Readmission, name: &Key) -> Result<LockWatch, Failure> {
-    let admitted = readmission.admit().await?;
+    let admitted = readmission.admit(Purpose::Ordinary).await?;
     let scoped = admitted.authenticate(name).await?;
-    let reading = locks::read(&scoped, name).await?;
+    let reading = read_lock(&scoped, name).await?;
     let watch = LockWatch::after(&scoped, name, reading).await?;
 
     // A read may succeed before contact is regained, and the stream must not alternate meanwhile.

@@ -10,7 +10,6 @@ use utoipa_axum::routes;
 
 use super::admission::Admitted;
 use super::codes::{COMMIT, ONCE, READ};
-use crate::core::held_slot::HeldSlot;
 use crate::http::execute::writes;
 use crate::http::parse::{IdempotencyHeader, Parsed};
 use crate::http::request::{IdempotencyKey, Plan, outcome_unknown};
@@ -40,14 +39,14 @@ async fn transact(
     let plan = Plan::new(request.checks, request.reads, request.mutations)?;
     let request = async {
         // Admission does not see an idempotency key in the body.
-        let scoped =
+        let mut scoped =
             admitted.authenticate(&plan).await.map_err(|failure| match failure.0.code {
                 ErrorCode::NotReady if key.is_some() => outcome_unknown(failure),
                 _ => failure,
             })?;
-        let slot = HeldSlot::new(admitted.queue_write(&scoped, &plan, key.as_ref()).await?);
-        let result = writes::transact(&scoped, &plan, key.as_ref(), &slot).await;
-        slot.finish();
+        admitted.queue_write(&mut scoped, &plan, key.as_ref()).await?;
+        let result = writes::transact(&scoped, &plan, key.as_ref()).await;
+        scoped.finish_write();
 
         let (answer, reservation) = result?;
         Ok(respond::until_sent(reservation, respond::json(answer.version, answer)))

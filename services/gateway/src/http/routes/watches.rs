@@ -39,7 +39,7 @@ pub(super) async fn range(
             respond::until_sent(reservation, respond::json(changes.version, changes))
         }
         (Polled::InPieces(pieces, version), reservation) => {
-            let response = events::in_pieces(pieces, version, reservation);
+            let response = events::in_pieces(*pieces, version, reservation);
             respond::metered(scoped.principal().tenant(), response)
         }
     }))

@@ -7,7 +7,6 @@ use plinth_service::{Fails as _, Failure, Json, Routes};
 use plinth_types::KeyRange;
 use utoipa_axum::routes;
 
-use crate::errors::failed;
 use crate::http::parse::Parsed;
 use crate::http::request::ANSWER_BYTES;
 use crate::http::respond;
@@ -35,11 +34,10 @@ async fn space(
 ) -> Result<Response, Failure> {
     let range = KeyRange::of_prefix(&query.prefix);
     let scoped = admitted.authenticate(&range).await?;
-    scoped.authorize_read(&range)?;
 
     let mut reservation = scoped.begin_read(ANSWER_BYTES).await?;
-    let usage = Box::pin(scoped.database().space_usage(&query, reservation.time_left()));
-    let usage = usage.await.map_err(failed)?;
+    let usage = Box::pin(scoped.space_usage(&query, reservation.time_left()));
+    let usage = usage.await?;
 
     // Totals of zero would say that the prefix is empty.
     if let Some(gap) = usage.unmeasured.first().filter(|_| usage.keys == 0) {

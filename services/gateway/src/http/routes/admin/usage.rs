@@ -47,7 +47,7 @@ pub(super) fn own_users(gateway: &HttpGateway) -> BTreeMap<UserName, UserActivit
         let stored = quota.stored().unwrap_or_default();
         let activity = users.entry(name).or_default();
         activity.quota_refusals = quota.refusals();
-        activity.record_bytes = stored.leases + stored.idempotency_keys;
+        activity.record_bytes = stored.leases;
         activity.full_bytes = quota.is_full().then_some(stored.total());
     }
     users

@@ -8,7 +8,6 @@ use plinth_api::users::{
     ListedUser, NewUser, REFUSALS, SetToken, UserToken, Users as ListedUsers,
 };
 use plinth_api::{ErrorCode, Nothing, coordinator};
-use plinth_client::Topology;
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Path, Query, Routes};
 use plinth_system_config::{ANONYMOUS, AccountChange, Authentication, Feature, User, UserChange};
 use plinth_types::{ConfigVersion, UserName};
@@ -17,6 +16,7 @@ use utoipa_axum::routes;
 
 use crate::access::{new_token, token_hash};
 use crate::cluster::{ASK, CHANGE};
+use crate::core::Topology;
 use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
