@@ -1,13 +1,14 @@
 //! Status, MemberList, MoveLeader, Alarm and Defragment. `cluster::etcd_members` defines members, the leader and alarms.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
 use futures::future::{join_all, join3};
 use plinth_api::coordinator::{MOVE_LEADER, MoveLeader, NODES};
+use plinth_api::director::LiveLayout;
 use plinth_api::foreman::PURGE;
-use plinth_api::storage::DEFRAGMENT;
+use plinth_api::storage::{self, DEFRAGMENT};
 use plinth_api::{CallError, ErrorCode, Nothing, Target};
 use plinth_etcd::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Code, DefragmentRequest,
@@ -16,7 +17,7 @@ use plinth_etcd::{
 };
 use plinth_service::Caller;
 use plinth_system_config::{NodeState, Recorded};
-use plinth_types::{NodeId, ServiceKind, ServiceRef};
+use plinth_types::{NodeId, ServiceKind, ServiceRef, Tag};
 use tokio::time::{Instant, sleep};
 
 use super::call::RAFT_TERM;
@@ -33,8 +34,8 @@ const REVISION_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFRAGMENT_TIME: Duration = Duration::from_hours(1);
 /// Defragment fails this long before its client's deadline, so that the client learns the reason.
 const DEFRAGMENT_MARGIN: Duration = Duration::from_millis(250);
-/// The pause before Defragment asks the foremen again.
-const PURGE_PAUSE: Duration = Duration::from_millis(500);
+/// The pause before Defragment asks the storages or the foremen again.
+const DEFRAGMENT_PAUSE: Duration = Duration::from_millis(500);
 /// The longest time for which a move of the leadership is attempted.
 const MOVE_TIME: Duration = Duration::from_secs(10);
 /// The time limit of one attempt, which a follower may forward.
@@ -186,31 +187,35 @@ pub(super) async fn defragment(
 ) -> Result<DefragmentResponse, Error> {
     let began = Instant::now();
     call.admit(Effect::Read).await?.principal().require_root()?;
-    let topology = call.topology().await?;
     let time = match call.timeout() {
         Some(timeout) => timeout.saturating_sub(DEFRAGMENT_MARGIN.min(timeout / 4)),
         None => DEFRAGMENT_TIME,
     };
     let deadline = began + time;
-    let time = time.saturating_sub(began.elapsed());
 
-    let teams = &topology.live.recorded.config.layout.storage_teams;
-    let members = teams.iter().flat_map(|team| &team.members);
-    let storages: BTreeSet<ServiceRef> = members.map(|member| member.service.clone()).collect();
+    // A storage rewrites its files even if it has an obstacle, because other values may leave.
+    let mut obstacles = await_moves(call, deadline).await?;
+    let topology = call.topology().await?;
+    let time = deadline.saturating_duration_since(Instant::now());
 
     let peers = call.context().peers();
     let mut calls = Vec::new();
-    for storage in storages {
-        let listed = topology.live.directory.iter().find(|entry| entry.service == storage);
-        let target = listed.map(|entry| Target::from(&entry.pid));
+    for (storage, target) in storages(&topology.live) {
         calls.push(async move {
-            let Some(target) = target else { return Some(format!("{storage} is not running")) };
-            let result = peers.call(&target, &DEFRAGMENT, &Nothing {}, None, time).await;
-            result.err().map(|error| describe_unfinished(&storage, &error))
+            let obstacle = match target {
+                Some(target) => {
+                    let result = peers.call(&target, &DEFRAGMENT, &Nothing {}, None, time).await;
+                    describe_unfinished(&storage, &result.err()?)
+                }
+                None => format!("{storage} is not running"),
+            };
+            Some((storage, obstacle))
         });
     }
+    for (storage, obstacle) in join_all(calls).await.into_iter().flatten() {
+        obstacles.entry(storage).or_insert(obstacle);
+    }
 
-    let obstacles: Vec<String> = join_all(calls).await.into_iter().flatten().collect();
     if obstacles.is_empty() {
         // Old copies may go only now that every member of every team has shown that it works.
         purge_nodes(call, &topology.live.recorded, deadline).await?;
@@ -221,9 +226,95 @@ pub(super) async fn defragment(
     let message = format!(
         "plinth: the defragmentation is unfinished: {}. The work continues on the running storages; \
          repeat the call with a longer timeout (--command-timeout) to wait for it",
-        obstacles.join("; ")
+        Vec::from_iter(obstacles.into_values()).join("; ")
     );
     Err(Status::new(Code::FailedPrecondition, message).into())
+}
+
+/// Returns the members and newcomers of all teams, each with its process if it is running.
+fn storages(live: &LiveLayout) -> BTreeMap<ServiceRef, Option<Target>> {
+    let mut storages = BTreeMap::new();
+    for team in &live.recorded.config.layout.storage_teams {
+        for (_, storage) in team.everybody() {
+            let listed = live.directory.iter().find(|entry| entry.service == *storage);
+            storages.insert(storage.clone(), listed.map(|entry| Target::from(&entry.pid)));
+        }
+    }
+    storages
+}
+
+/// Waits until no storage has a [stale copy](describe_stale_copy). If time runs out or a storage
+/// is down, returns the obstacle of each storage that may have one.
+async fn await_moves(
+    call: &Call,
+    deadline: Instant,
+) -> Result<BTreeMap<ServiceRef, String>, Error> {
+    let peers = call.context().peers();
+    loop {
+        let topology = call.topology().await?;
+
+        // A storage that hangs must leave time to start the work at the others.
+        let time = deadline.saturating_duration_since(Instant::now()) / 2;
+        let calls = storages(&topology.live).into_iter().map(|(storage, target)| async move {
+            let Some(target) = target else { return (storage, None) };
+            (storage, Some(peers.call(&target, &storage::STATUS, &Nothing {}, None, time).await))
+        });
+
+        let mut obstacles = BTreeMap::new();
+        let mut may_pass = true;
+        for (storage, result) in join_all(calls).await {
+            let obstacle = match result {
+                Some(Ok(status)) => describe_stale_copy(&storage, &status, &topology.live.recorded),
+                Some(Err(error)) => {
+                    may_pass &= error.may_pass();
+                    Some(describe_unfinished(&storage, &error))
+                }
+                None => {
+                    may_pass = false;
+                    Some(format!("{storage} is not running"))
+                }
+            };
+            if let Some(obstacle) = obstacle {
+                obstacles.insert(storage, obstacle);
+            }
+        }
+
+        if obstacles.is_empty() || !may_pass || Instant::now() + 2 * DEFRAGMENT_PAUSE >= deadline {
+            return Ok(obstacles);
+        }
+        sleep(DEFRAGMENT_PAUSE).await;
+    }
+}
+
+/// Describes a copy at the storage that does not follow its shard's deletions. Deleted values are
+/// still live in such a copy, so rewriting the files would keep them.
+fn describe_stale_copy(
+    storage: &ServiceRef,
+    status: &storage::Status,
+    recorded: &Recorded,
+) -> Option<String> {
+    // The system shard has no values of users, and is never swept.
+    let mut assigned = BTreeSet::new();
+    for team in recorded.config.layout.storage_teams.iter().filter(|team| team.tag != Tag::SYSTEM) {
+        // A newcomer applies no deletion until it has every page.
+        if team.joining.iter().any(|newcomer| newcomer.service == *storage) {
+            return Some(format!("{storage} is still copying shard {}", team.tag));
+        }
+        if team.members.iter().any(|member| member.service == *storage) {
+            assigned.insert(team.tag);
+        }
+    }
+
+    for tag in status.tags.iter().map(|held| held.tag).filter(|tag| *tag != Tag::SYSTEM) {
+        if status.lacks.contains(&tag) {
+            return Some(format!("{storage} needs a new copy of shard {tag}"));
+        }
+        // Either the storage or the gateway may be the first to learn of a move.
+        if status.released.contains(&tag) || !assigned.contains(&tag) {
+            return Some(format!("{storage} has not deleted its old copy of shard {tag} yet"));
+        }
+    }
+    None
 }
 
 /// Has the foremen delete their unused directories, and waits for those that are not ready to.
@@ -267,7 +358,7 @@ async fn purge_nodes(call: &Call, recorded: &Recorded, deadline: Instant) -> Res
         }
 
         // An attempt without time would replace the foremen's reasons by a timeout.
-        if !may_pass || Instant::now() + 2 * PURGE_PAUSE >= deadline {
+        if !may_pass || Instant::now() + 2 * DEFRAGMENT_PAUSE >= deadline {
             let message = format!(
                 "plinth: the defragmentation is unfinished, because unused directories may still \
                  hold deleted values: {}",
@@ -275,7 +366,7 @@ async fn purge_nodes(call: &Call, recorded: &Recorded, deadline: Instant) -> Res
             );
             return Err(Status::new(Code::FailedPrecondition, message).into());
         }
-        sleep(PURGE_PAUSE).await;
+        sleep(DEFRAGMENT_PAUSE).await;
     }
 }
 

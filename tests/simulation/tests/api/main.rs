@@ -12,6 +12,7 @@ mod compactions;
 mod counters;
 mod credentials;
 mod default_limits;
+mod defragmentation;
 mod etcd_maintenance;
 mod events;
 mod fairness;
