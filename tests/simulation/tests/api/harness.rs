@@ -1,5 +1,7 @@
 //! Runs a test against a simulated cluster, with HTTP clients for its users.
 
+#![expect(clippy::expect_used, reason = "only tests call this module, and a panic fails them")]
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,34 +24,37 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The fault point that lets strangers reach the gateways. Without it they count as listening on loopback.
-pub(crate) const PUBLIC: &str = "network.public";
+pub const PUBLIC: &str = "network.public";
 /// How long a response body is read, which ends event streams.
 const BODY_TIME: Duration = Duration::from_secs(1);
 
 /// A response, with status 0 if there was none.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Reply {
-    pub(crate) status: u16,
-    pub(crate) body: String,
+pub struct Reply {
+    /// The HTTP status.
+    pub status: u16,
+    /// The body, or as much of a stream as arrived in time.
+    pub body: String,
 }
 
 impl Reply {
     /// Returns the body of a response that must have succeeded.
     #[track_caller]
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         assert_eq!(self.status, 200, "{}", self.body);
         serde_json::from_str(&self.body).expect("JSON")
     }
 
+    /// Returns a text field of a response that must have succeeded.
     #[track_caller]
-    pub(crate) fn field(&self, name: &str) -> String {
+    pub fn field(&self, name: &str) -> String {
         self.json()[name].as_str().expect(name).to_owned()
     }
 }
 
 /// One caller at one gateway.
 #[derive(Clone)]
-pub(crate) struct Client {
+pub struct Client {
     transport: Transport,
     gateways: Vec<String>,
     gateway: usize,
@@ -58,35 +63,37 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn at(&self, gateway: usize) -> Client {
+    /// Returns the same caller at the gateway with this index.
+    pub fn at(&self, gateway: usize) -> Client {
         Client { gateway, ..self.clone() }
     }
 
-    pub(crate) fn with(&self, name: &str, value: &str) -> Client {
+    /// Returns a client that also sends this header.
+    pub fn with(&self, name: &str, value: &str) -> Client {
         let mut client = self.clone();
         client.headers.push((name.to_owned(), value.to_owned()));
         client
     }
 
     /// Returns a client of the gateways' etcd ports.
-    pub(crate) fn etcd(&self) -> Client {
+    pub fn etcd(&self) -> Client {
         let gateways = self.gateways.iter().map(|address| address.replace(":4000", ":2379"));
         Client { gateways: gateways.collect(), ..self.clone() }
     }
 
     /// Returns a client of the coordinators on the gateways' nodes.
-    pub(crate) fn coordinator(&self) -> Client {
+    pub fn coordinator(&self) -> Client {
         let gateways = self.gateways.iter().map(|address| address.replace(":4000", ":4500"));
         Client { gateways: gateways.collect(), ..self.clone() }
     }
 
     /// Returns a client that asks for event streams and reads each for so long.
-    pub(crate) fn listening(&self, body_time: Duration) -> Client {
+    pub fn listening(&self, body_time: Duration) -> Client {
         Client { body_time, ..self.with("accept", "text/event-stream") }
     }
 
     /// Sends a request such as `PUT /v1/keys/a body`.
-    pub(crate) async fn send(&self, request: &str) -> Reply {
+    pub async fn send(&self, request: &str) -> Reply {
         let (method, rest) = request.split_once(' ').expect("a method");
         let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
         let uri = format!("http://{}{path}", self.gateways[self.gateway]);
@@ -107,7 +114,7 @@ impl Client {
     }
 
     /// Repeats a request until it returns `status`.
-    pub(crate) async fn until(&self, status: u16, request: &str) -> Reply {
+    pub async fn until(&self, status: u16, request: &str) -> Reply {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let reply = self.send(request).await;
@@ -120,7 +127,7 @@ impl Client {
     }
 
     /// Repeats a request until its response, of any status, meets the condition.
-    pub(crate) async fn until_json(
+    pub async fn until_json(
         &self,
         request: &str,
         condition: impl Fn(&Value) -> bool,
@@ -137,20 +144,23 @@ impl Client {
     }
 
     /// Waits until every gateway serves this caller.
-    pub(crate) async fn until_served(&self) {
+    pub async fn until_served(&self) {
         for gateway in 0..self.gateways.len() {
             self.at(gateway).until(200, "GET /v1/read_version").await;
         }
     }
 }
 
-pub(crate) struct Testbed {
-    pub(crate) anonymous: Client,
+/// A running cluster, as a test sees it.
+pub struct Testbed {
+    /// Has no credentials.
+    pub anonymous: Client,
     /// Has the cluster secret, like a gateway that forwards a request.
-    pub(crate) service: Client,
+    pub service: Client,
     /// Also has the administrator's token, which is the one that counts at etcd's port.
-    pub(crate) administrator: Client,
-    pub(crate) world: Simulation,
+    pub administrator: Client,
+    /// Holds the fault points, the marks and the clocks.
+    pub world: Simulation,
     random: Arc<dyn Random>,
     /// One bit for each node that has power.
     powered: Rc<Cell<usize>>,
@@ -161,48 +171,52 @@ pub(crate) struct Testbed {
 }
 
 impl Testbed {
-    pub(crate) fn below(&self, bound: usize) -> usize {
+    /// Returns a random number below `bound`.
+    pub fn below(&self, bound: usize) -> usize {
         usize::try_from(self.random.next_u64() % bound as u64).expect("a small number")
     }
 
     /// Gives power to the first `nodes` nodes and takes it from the others.
-    pub(crate) async fn power(&self, nodes: usize) {
+    pub async fn power(&self, nodes: usize) {
         self.switch((1 << nodes) - 1).await;
     }
 
-    pub(crate) async fn power_on(&self, node: usize) {
+    /// Gives power to the node with this index.
+    pub async fn power_on(&self, node: usize) {
         self.switch(self.powered.get() | (1 << node)).await;
     }
 
-    pub(crate) async fn power_off(&self, node: usize) {
+    /// Takes power from the node with this index.
+    pub async fn power_off(&self, node: usize) {
         self.switch(self.powered.get() & !(1 << node)).await;
     }
 
     /// Stops all nodes in an orderly way, and then takes their power.
-    pub(crate) async fn shut_down(&self) {
+    pub async fn shut_down(&self) {
         self.terminate.set(true);
         sleep(Duration::from_secs(3)).await;
         self.power(0).await;
     }
 
     /// Returns a client that bypasses the gateways.
-    pub(crate) fn database(&self) -> Database {
+    pub fn database(&self) -> Database {
         (self.connect)()
     }
 
-    pub(crate) fn disk(&self, node: &str) -> &SimulatedDisk {
+    /// Returns the disk of the node with this name.
+    pub fn disk(&self, node: &str) -> &SimulatedDisk {
         &self.disks[&node.parse::<NodeId>().expect("a node")]
     }
 
     /// Returns a new disk with what is durable in a directory of a node.
-    pub(crate) fn copy_of_disk(&self, node: &NodeId, directory: &Path) -> SimulatedDisk {
+    pub fn copy_of_disk(&self, node: &NodeId, directory: &Path) -> SimulatedDisk {
         let copy = SimulatedDisk::new("copy", Arc::clone(&self.random), DiskDelays::none(), None);
         copy.put_back(&self.disks[node].image(directory)).expect("an empty disk");
         copy
     }
 
     /// Deletes the files and directories of a node without power whose names begin with `prefix`.
-    pub(crate) fn wipe(&self, node: &str, prefix: &str) {
+    pub fn wipe(&self, node: &str, prefix: &str) {
         let disk = self.disk(node);
         let directory = Path::new("/data").join(node);
         for name in disk.list(&directory).expect("a directory") {
@@ -213,13 +227,14 @@ impl Testbed {
     }
 
     /// Gives power to the nodes whose bits are set, and takes it from the others.
-    pub(crate) async fn switch(&self, powered: usize) {
+    pub async fn switch(&self, powered: usize) {
         self.powered.set(powered);
         // Let the simulation take a step.
         sleep(Duration::from_millis(10)).await;
     }
 
-    pub(crate) async fn add_user(&self, name: &str, prefix: &str, permissions: &[&str]) -> Client {
+    /// Adds a user with grants on one prefix, and waits until every gateway serves it.
+    pub async fn add_user(&self, name: &str, prefix: &str, permissions: &[&str]) -> Client {
         let grants: Vec<Value> = permissions
             .iter()
             .map(|permission| json!({"permission": permission, "prefix": prefix}))
@@ -236,7 +251,7 @@ impl Testbed {
 }
 
 /// Runs `test` on three nodes, with the fault `POINT` or `POINT@SERVICE` switched on if one is given.
-pub(crate) fn simulate(
+pub fn simulate(
     seed: u64,
     fault: Option<&str>,
     test: impl AsyncFnOnce(&Testbed) -> anyhow::Result<()> + 'static,
@@ -245,7 +260,7 @@ pub(crate) fn simulate(
 }
 
 /// Runs `test` on a cluster of any shape.
-pub(crate) fn simulate_on(
+pub fn simulate_on(
     shape: &Shape,
     seed: u64,
     fault: Option<&str>,
@@ -276,7 +291,7 @@ fn new_cluster(world: &Simulation, shape: &Shape) -> anyhow::Result<Cluster> {
 }
 
 /// Runs `test` in a simulation with other options.
-pub(crate) fn simulate_with(
+pub fn simulate_with(
     options: Options,
     shape: &Shape,
     seed: u64,
