@@ -16,6 +16,7 @@ mod cluster;
 mod false_start;
 mod findings;
 mod finite_disk;
+pub mod harness;
 mod history;
 mod inspector;
 pub mod invariants;

@@ -17,7 +17,6 @@ mod etcd_maintenance;
 mod events;
 mod fairness;
 mod groups;
-mod harness;
 mod holds;
 mod idle;
 mod imports;
@@ -44,3 +43,5 @@ mod updates;
 mod versionstamps;
 mod watch_costs;
 mod watches;
+
+use plinth_test_simulation::harness;

@@ -17,10 +17,13 @@ use plinth_runtime::{Random, Scope};
 use plinth_service::{Peers, Sender, Transport};
 use plinth_simulation::{Options, Simulation, When};
 use plinth_store::{Disk as _, DiskDelays, SimulatedDisk};
-use plinth_test_simulation::{Cluster, Recording, Shape, log_if_asked};
 use plinth_types::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::cluster::{Cluster, Shape};
+use crate::log::log_if_asked;
+use crate::recording::Recording;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The fault point that lets strangers reach the gateways. Without it they count as listening on loopback.
