@@ -42,7 +42,7 @@ setup-full:
 build: setup-full
 	cargo build --profile full $(SLOW) --bins --tests
 
-test: setup-test ## run the quick tests: those of the crates, and a few real clusters; CRATE=log for one crate
+test: setup-test ## run the quick tests: those of the crates, and a few simulated and real clusters; CRATE=log for one crate
 	PLINTH_TEST_ROUNDS=1 $(NEXTEST) $(if $(CRATE),--filterset 'package(plinth-$(CRATE))',$(SELECTION))
 	$(if $(CRATE)$(FILTER),,cargo test --quiet --doc)
 

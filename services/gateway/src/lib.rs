@@ -52,6 +52,7 @@ mod usage;
 
 pub use access::token_hash;
 pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, EtcdTls};
+pub use etcd::etcd_routes;
 pub use http::routes::openapi;
 
 use futures::future::join;

@@ -1,7 +1,5 @@
 //! Runs a test against a simulated cluster, with HTTP clients for its users.
 
-#![expect(clippy::expect_used, reason = "only tests call this module, and a panic fails them")]
-
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -130,11 +128,7 @@ impl Client {
     }
 
     /// Repeats a request until its response, of any status, meets the condition.
-    pub async fn until_json(
-        &self,
-        request: &str,
-        condition: impl Fn(&Value) -> bool,
-    ) -> Value {
+    pub async fn until_json(&self, request: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let deadline = Instant::now() + Duration::from_secs(90);
         loop {
             let reply = self.send(request).await;

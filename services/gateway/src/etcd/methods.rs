@@ -157,6 +157,12 @@ const ALTERNATIVES: &[(&str, &str, &str)] = &[
     ("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade", "the format level never goes down; `plinth config` shows it"),
 ];
 
+/// Returns the JSON path of every method of etcd's API, which has no OpenAPI document.
+#[must_use]
+pub fn etcd_routes() -> Vec<&'static str> {
+    METHODS.iter().map(|method| method.route).collect()
+}
+
 /// Returns the index in [`METHODS`] of the method at `path`.
 pub(super) fn find(encoding: Encoding, path: &str) -> Result<usize, Status> {
     let name =

@@ -41,5 +41,6 @@ mod turns;
 mod watch;
 mod websocket;
 
+pub use methods::etcd_routes;
 pub(crate) use port::serve;
 pub(crate) use snapshot::{Exporter, export_snapshot};
