@@ -14,7 +14,7 @@ BUILD := cargo build --profile full $(SLOW) --examples --bin plinth
 PLINTH := target/full/plinth
 # Many tests wait for timers, so more of them run than there are processors.
 NEXTEST := cargo nextest run --no-fail-fast --test-threads $$(($$(nproc) + 2))
-PYTHON := env PYTHONPATH=tests:tests/etcd PYTHONDONTWRITEBYTECODE=1 python3 -u
+PYTHON := env PYTHONPATH=tests/trials PYTHONDONTWRITEBYTECODE=1 python3 -u
 
 help:
 	@awk -F ':.*## ' '/^## / { print substr($$0, 4) } /^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' Makefile
@@ -77,7 +77,7 @@ check: setup-full ## check formatting, lints, types, docs, the chart and house r
 	target/debug/xtask docs --check
 	target/debug/xtask tidy
 	tools/conda-programs helm
-	PYTHONPATH=tests .venv/bin/python -B -m deployment.lint target/debug/plinth
+	PYTHONPATH=tests/trials .venv/bin/python -B -m deployment.lint target/debug/plinth
 
 fix: setup-full ## format, and apply the lints' suggestions
 	cargo fmt --all
@@ -137,7 +137,7 @@ PREVIOUS ?= a9808060
 test-upgrade: setup-full ## upgrade the previous release under load, roll it back, and run its programs on this one
 	$(BUILD)
 	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH) && \
-	  tools/isolate env PYTHONPATH=tests PYTHONDONTWRITEBYTECODE=1 .venv/bin/python -u -m upgrade.programs "$$previous" $(PLINTH)
+	  tools/isolate env PYTHONPATH=tests/trials PYTHONDONTWRITEBYTECODE=1 .venv/bin/python -u -m upgrade.programs "$$previous" $(PLINTH)
 
 test-kubernetes: GIGABYTES ?= 3
 test-kubernetes: TRIALS ?= controllers move kubeadm
@@ -184,7 +184,7 @@ test-space: MEGABYTES ?= 100
 test-space: TURNOVERS ?= 9
 test-space: setup ## overwrite a fixed set of values, and show where the use of space settles
 	$(if $(EXECUTABLE),,$(BUILD))
-	@$(PYTHON) -m doctest tests/space.py
+	@$(PYTHON) -m doctest tests/trials/space.py
 	tools/isolate $(PYTHON) -m space $(or $(EXECUTABLE),$(PLINTH)) --megabytes $(MEGABYTES) --turnovers $(TURNOVERS)
 
 MEMORY_MIB ?= 1024

@@ -46,7 +46,7 @@ fn grpcio_uses_every_endpoint_of_its_target() -> Outcome {
     let output = Command::new(python()?)
         .args(["-B", "-c", CLIENT])
         .args(urls.iter().map(|url| url.trim_start_matches("http://")))
-        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("../trials"))
         .output()?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(())

@@ -1,4 +1,4 @@
-//! Patroni, Traefik and CoreDNS on Plinth. The trials are in `tests/etcd/programs`.
+//! Patroni, Traefik and CoreDNS on Plinth. The trials are in `tests/trials/programs`.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,14 +9,11 @@ use plinth_test_processes::{executable, python};
 use crate::Outcome;
 
 fn run_trial(name: &str) -> Outcome {
-    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let search_path = std::env::join_paths([package.join(".."), package.to_path_buf()])?;
-
     let status = Command::new(python()?)
         .args(["-Bu", "-m", "programs"])
         .arg(executable()?)
         .arg(name)
-        .env("PYTHONPATH", search_path)
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("../trials"))
         .status()?;
     ensure!(status.success(), "the trial ended with {status}");
     Ok(())

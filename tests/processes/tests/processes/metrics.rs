@@ -1,4 +1,4 @@
-//! Runs the dashboard and the alerts of `monitoring/` in a real Prometheus. The trial is in `tests/dashboard`.
+//! Runs the dashboard and the alerts of `monitoring/` in a real Prometheus. The trial is in `tests/trials/dashboard`.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +13,7 @@ fn run_trial(flags: &[&str]) -> Outcome {
         .args(["-Bu", "-m", "dashboard"])
         .arg(executable()?)
         .args(flags)
-        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
+        .env("PYTHONPATH", Path::new(env!("CARGO_MANIFEST_DIR")).join("../trials"))
         .status()?;
     ensure!(status.success(), "the trial ended with {status}");
     Ok(())

@@ -1,4 +1,4 @@
-//! A real kube-apiserver beside the imitated ones. `tests/etcd/kube/probed.py` runs and checks it.
+//! A real kube-apiserver beside the imitated ones. `tests/trials/kube/probed.py` runs and checks it.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -9,12 +9,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use super::cluster::Cluster;
 
-const PYTHON_PATH: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../tests:",
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../tests/etcd"
-);
+const PYTHON_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/trials");
 
 /// The script stops the server once its input is closed, so dropping this leaves no process behind.
 pub(super) struct ApiServer {

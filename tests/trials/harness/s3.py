@@ -9,7 +9,7 @@ from .checks import require, wait_for
 from .network import LOOPBACK, request
 from .processes import Command, running
 
-PROGRAMS = Path(__file__).resolve().parents[2] / "target/tools/bin"
+PROGRAMS = Path(__file__).resolve().parents[3] / "target/tools/bin"
 PORT = 19000
 NAME = "backups"
 ACCESS_KEY, SECRET_KEY = "tester", "tester-secret"

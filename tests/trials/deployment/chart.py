@@ -15,7 +15,7 @@ from . import api_server
 
 Values = dict[str, Any]
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "charts/plinth"
 MANUAL = ROOT / "docs/operate/kubernetes.md"
 PROGRAMS = ROOT / "target/tools/bin"

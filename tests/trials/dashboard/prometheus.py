@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 from harness import free_port, request, running, wait_for
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 MONITORING = ROOT / "monitoring"
 
 # Scrapes each service separately. Its series have no label `plinth_cluster`, so they pass for a second cluster's.

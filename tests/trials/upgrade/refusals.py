@@ -10,7 +10,7 @@ from harness import require, wait_for
 from .cluster import Cluster
 
 # The previous release founds clusters only at its newest format level.
-GOLDEN = Path(__file__).resolve().parents[1] / "processes/golden/level-22.tar.gz"
+GOLDEN = Path(__file__).resolve().parents[2] / "processes/golden/level-22.tar.gz"
 UPGRADED, WITNESS = 0, 1
 
 

@@ -1,6 +1,6 @@
 """Checks every panel and alert against a loaded cluster that has recovered once.
 
-usage: tools/isolate env PYTHONPATH=tests python3 -m dashboard EXECUTABLE [FLAG OF plinth up]...
+usage: tools/isolate env PYTHONPATH=tests/trials python3 -m dashboard EXECUTABLE [FLAG OF plinth up]...
 """
 
 import json

@@ -1,6 +1,6 @@
 """Checks that etcd's alerts fire for a slow disk, a lost member and a lost majority, and not before.
 
-usage: tools/isolate env PYTHONPATH=tests:tests/etcd python3 -m alerts EXECUTABLE [--rules FILE]
+usage: tools/isolate env PYTHONPATH=tests/trials python3 -m alerts EXECUTABLE [--rules FILE]
 
 Prometheus scrapes only etcd's ports. FILE may be the rules that etcd's mixin renders. strace slows the disk, so the
 trial needs the right to trace processes.
