@@ -17,7 +17,7 @@ ENTRYPOINT ["/usr/local/bin/plinth"]
 
 FROM runtime AS prebuilt
 # Docker's classic builder runs this stage on its way to `final`, so the default must exist in a fresh checkout.
-ARG EXECUTABLE=tools/missing-executable
+ARG EXECUTABLE=tools/images/missing-executable
 COPY ${EXECUTABLE} /usr/local/bin/plinth
 
 # The workspace without its code. The result changes only with a manifest, so the dependencies stay cached.
@@ -40,8 +40,8 @@ WORKDIR /plinth
 ARG PLINTH_CONDA_MIRROR
 ARG PLINTH_ROCKSDB
 COPY Cargo.lock .
-COPY tools/conda-package tools/install-packages tools/rocksdb /plinth/tools/
-RUN tools/rocksdb
+COPY tools/external/conda-package tools/external/install-packages tools/external/rocksdb /plinth/tools/external/
+RUN tools/external/rocksdb
 
 # Cargo's profile: `dev` compiles quickly, and `release` runs several times faster. Link-time optimisation is left to the
 # packages, because it nearly doubles the time of a build. Neither image has debug assertions or overflow checks.
@@ -49,8 +49,8 @@ ARG PLINTH_PROFILE=dev
 ENV CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=/build CARGO_PROFILE_RELEASE_LTO=off \
     CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false
 COPY --from=manifests /manifests .
-COPY tools/jaeger-ui /plinth/tools/
-RUN tools/jaeger-ui && cargo build --locked --profile "$PLINTH_PROFILE" --package plinth
+COPY tools/external/jaeger-ui /plinth/tools/external/
+RUN tools/external/jaeger-ui && cargo build --locked --profile "$PLINTH_PROFILE" --package plinth
 
 # The sources may be older than the empty crates that were just compiled, so Cargo would not notice them.
 COPY . .

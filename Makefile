@@ -67,8 +67,8 @@ check: setup-full ## check formatting, lints, types, docs, the chart and house r
 	.venv/bin/ruff check --quiet
 	.venv/bin/ruff format --quiet --check
 	.venv/bin/mypy
-	tools/promtool check rules monitoring/alerts.yml
-	tools/promtool test rules monitoring/alerts.test.yml
+	tools/external/promtool check rules monitoring/alerts.yml
+	tools/external/promtool test rules monitoring/alerts.test.yml
 	cargo clippy --workspace --all-targets -- -D warnings
 	$(AS_CLIPPY) RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --quiet --lib --examples
 	cargo build --bin plinth --bin xtask
@@ -76,7 +76,7 @@ check: setup-full ## check formatting, lints, types, docs, the chart and house r
 	target/debug/xtask openapi --check
 	target/debug/xtask docs --check
 	target/debug/xtask tidy
-	tools/conda-programs helm
+	tools/external/conda-programs helm
 	PYTHONPATH=tests/trials .venv/bin/python -B -m deployment.lint target/debug/plinth
 
 fix: setup-full ## format, and apply the lints' suggestions
@@ -126,17 +126,17 @@ test-power: setup ## cut the power below a real file system
 	done
 
 test-compose: build ## partition the containers of compose.yaml
-	@tools/setup-compose
+	@tools/images/setup-compose
 	RUST_LIB_BACKTRACE=0 cargo nextest run --cargo-profile full $(SLOW) --run-ignored only --no-capture \
 	  --filterset 'package(plinth-test-compose)'
 
 test-image: ## build the image from a fresh clone, and run the tour
-	@tools/test-image
+	@tools/trials/test-image
 
 PREVIOUS ?= a9808060
 test-upgrade: setup-full ## upgrade the previous release under load, roll it back, and run its programs on this one
 	$(BUILD)
-	@previous=$$(tools/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH) && \
+	@previous=$$(tools/packaging/previous-release $(PREVIOUS)) && tools/isolate $(PYTHON) -m upgrade "$$previous" $(PLINTH) && \
 	  tools/isolate env PYTHONPATH=tests/trials PYTHONDONTWRITEBYTECODE=1 .venv/bin/python -u -m upgrade.programs "$$previous" $(PLINTH)
 
 test-kubernetes: GIGABYTES ?= 3
@@ -149,11 +149,11 @@ test-kubernetes: setup-full ## run a Kubernetes control plane
 
 test-helm: setup-full ## restart, empty, scale and restore the Helm chart on a real kubelet
 	$(if $(EXECUTABLE),,$(BUILD))
-	tools/test-helm $(or $(EXECUTABLE),$(PLINTH)) $(TRIALS)
+	tools/trials/test-helm $(or $(EXECUTABLE),$(PLINTH)) $(TRIALS)
 
 test-alerts: setup-full ## raise etcd's alerts in a real Prometheus
 	$(BUILD)
-	@tools/prometheus --version >/dev/null
+	@tools/external/prometheus --version >/dev/null
 	tools/isolate $(PYTHON) -m alerts $(PLINTH) $(if $(RULES),--rules $(RULES))
 
 CONNECTIONS ?= 10000
@@ -170,7 +170,7 @@ test-snapshot: setup-full ## save a large snapshot beside writers, and restore i
 test-standby: KEYS ?= 1000000
 test-standby: SECONDS ?= 30
 test-standby: setup ## measure a standby's lag, switch to it and back, and promote it by force
-	@tools/s3-server
+	@tools/external/s3-server
 	$(if $(EXECUTABLE),,$(BUILD))
 	tools/isolate $(PYTHON) -m standby $(or $(EXECUTABLE),$(PLINTH)) --keys $(KEYS) --seconds $(SECONDS) $(if $(KEEP),--keep $(KEEP))
 
@@ -199,7 +199,7 @@ bench: setup ## compare with etcd
 
 cost: setup ## count instructions, allocations and system calls; needs valgrind
 	cargo rustc --release --package plinth --bin plinth -- -C strip=none
-	tools/cost $${CARGO_TARGET_DIR:-target}/release/plinth --output $${CARGO_TARGET_DIR:-target}/cost
+	tools/bench/cost $${CARGO_TARGET_DIR:-target}/release/plinth --output $${CARGO_TARGET_DIR:-target}/cost
 
 profile: setup ## profile a loaded cluster
 	tools/bench/profile
@@ -211,10 +211,10 @@ scale: setup ## simulate the cost of large clusters
 ## Release (docs/start/install.md)
 
 release: setup ## build target/release/plinth with profile-guided optimisation
-	tools/release
+	tools/packaging/release
 
 package: release ## build the archive, the .deb and the image
-	@tools/package
+	@tools/packaging/package
 
 test-package: package ## run a cluster from each package
-	@tools/test-package
+	@tools/trials/test-package

@@ -1,4 +1,4 @@
-//! Compresses the UI's files, which `tools/jaeger-ui` copies into this crate, and lists them for the library.
+//! Compresses the UI's files, which `tools/external/jaeger-ui` copies into this crate, and lists them for the library.
 //! See docs/adr/0002-own-trace-store.md.
 
 use std::error::Error;

@@ -35,7 +35,7 @@ fn configure() -> Result<String, Box<dyn Error>> {
         .into());
     }
 
-    // librocksdb-sys links only the compression libraries that its features select. `tools/rocksdb` supplies stand-ins for
+    // librocksdb-sys links only the compression libraries that its features select. `tools/external/rocksdb` supplies stand-ins for
     // the others, and a library from elsewhere may have the real ones beside it.
     if env::var_os("ROCKSDB_STATIC").is_some() {
         println!("cargo::rustc-link-search=native={}", directory.display());

@@ -1,4 +1,4 @@
-# For tools/test-image, which uses no registry: local base images, and Plinth's own trace store in Jaeger's place.
+# For tools/trials/test-image, which uses no registry: local base images, and Plinth's own trace store in Jaeger's place.
 services:
   secret:
     build:

@@ -23,7 +23,7 @@ const RECORDER_FILE: &str =
 
 /// Returns the Dockerfile's base image, or its local stand-in.
 fn base() -> anyhow::Result<String> {
-    Ok(run(&mut Command::new(repository()?.join("tools/docker-base")))?.trim().to_owned())
+    Ok(run(&mut Command::new(repository()?.join("tools/images/docker-base")))?.trim().to_owned())
 }
 
 /// Builds both images from this build's executables, and tells which base they stand on.

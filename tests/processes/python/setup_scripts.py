@@ -14,7 +14,7 @@ import zipfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-VERSION = (ROOT / "tools/rocksdb").read_text().split("\nversion=")[1].split()[0]
+VERSION = (ROOT / "tools/external/rocksdb").read_text().split("\nversion=")[1].split()[0]
 ROCKSDB = f"linux-aarch64/rocksdb-{VERSION}-h0_1_default.conda"
 
 HEADER = """
@@ -58,7 +58,7 @@ class SetUp(unittest.TestCase):
     def setUp(self):
         self.work = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.checkout, self.channel = self.work / "checkout", self.work / "channel"
-        shutil.copytree(ROOT / "tools", self.checkout / "tools", ignore=shutil.ignore_patterns("bench", "xtask"))
+        shutil.copytree(ROOT / "tools/external", self.checkout / "tools/external")
         shutil.copy(ROOT / "Cargo.lock", self.checkout)
 
         handler = functools.partial(Channel, directory=self.channel)
@@ -112,7 +112,8 @@ class SetUp(unittest.TestCase):
             "PLINTH_CONDA_MIRROR": f"http://127.0.0.1:{self.server.server_port}",
             **variables,
         }
-        return subprocess.run([self.checkout / "tools" / name], env=environment, capture_output=True, text=True)
+        script = self.checkout / "tools/external" / name
+        return subprocess.run([script], env=environment, capture_output=True, text=True)
 
     def assert_rocksdb(self, outcome, message="", **variables):
         result = self.run_script("rocksdb", **variables)

@@ -58,7 +58,7 @@ def evaluating(rules: str, directory: Path) -> Iterator[Prometheus]:
 
     prometheus = Prometheus(free_port())
     command = [
-        f"{ROOT}/tools/prometheus",
+        f"{ROOT}/tools/external/prometheus",
         f"--config.file={directory}/prometheus.yml",
         f"--storage.tsdb.path={directory}/tsdb",
         f"--web.listen-address=127.0.0.1:{prometheus.port}",

@@ -53,7 +53,7 @@ def scraping(gateway_port: int, directory: Path) -> Iterator[Prometheus]:
 
     prometheus = Prometheus(free_port())
     server = [
-        f"{ROOT}/tools/prometheus",
+        f"{ROOT}/tools/external/prometheus",
         f"--config.file={config}",
         f"--storage.tsdb.path={directory}/tsdb",
         f"--web.listen-address=127.0.0.1:{prometheus.port}",

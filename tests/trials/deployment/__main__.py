@@ -1,7 +1,7 @@
 """Restarts nodes and replaces their disks as an orchestrator does, while etcd clients keep a ledger of their writes.
 
-With --image, the trials use the Helm chart; tools/test-helm runs them so. Otherwise they use plain processes, make
-no demands on speed, and should run under tools/isolate.
+With --image, the trials use the Helm chart; tools/trials/test-helm runs them so. Otherwise they use plain processes,
+make no demands on speed, and should run under tools/isolate.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""A client without a token that keeps writing to every pod of tools/kubernetes, whether or not the pod is ready."""
+"""A client without a token that keeps writing to every pod of tools/trials/kubernetes, ready or not."""
 
 import contextlib
 import ssl

@@ -1,4 +1,4 @@
-"""The S3 server of tools/s3-server, on the node of tools/kubernetes."""
+"""The S3 server of tools/external/s3-server, on the node of tools/trials/kubernetes."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""The chart, installed with TLS, a user and an encrypted backup. This code runs on the node of tools/kubernetes."""
+"""The chart, installed with TLS, a user and an encrypted backup. This code runs inside tools/trials/kubernetes."""
 
 import base64
 import contextlib
@@ -51,7 +51,7 @@ class Release:
     def running(self) -> Iterator[None]:
         # The trials delete volumes, so they must never run against a developer's own cluster.
         server = kubectl("config", "view", "--minify", "--output=jsonpath={.clusters[0].cluster.server}")
-        require(server == f"https://{bucket.HOST}:6443", "these trials run only under tools/test-helm")
+        require(server == f"https://{bucket.HOST}:6443", "these trials run only under tools/trials/test-helm")
 
         kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
         self._create_secrets()

@@ -1,4 +1,4 @@
-"""The S3 server that tools/s3-server installs, with one bucket on loopback."""
+"""The S3 server that tools/external/s3-server installs, with one bucket on loopback."""
 
 import contextlib
 from collections.abc import Iterator
@@ -53,6 +53,6 @@ class Bucket:
         if minio.exists():
             return [minio, "server", "--quiet", f"--address={LOOPBACK}:{PORT}"]
 
-        require(fallback.exists(), f"{self.programs} has no S3 server; run tools/s3-server")
+        require(fallback.exists(), f"{self.programs} has no S3 server; run tools/external/s3-server")
         keys = f"--access-key={ACCESS_KEY}", f"--secret-key={SECRET_KEY}"
         return [fallback, f"--host={LOOPBACK}", f"--port={PORT}", *keys]

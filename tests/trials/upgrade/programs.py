@@ -57,7 +57,7 @@ def run_all(cluster: Cluster, previous: Path) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="upgrade.programs", description=__doc__)
-    parser.add_argument("old", type=Path, help="the executable that tools/previous-release has built")
+    parser.add_argument("old", type=Path, help="the executable that tools/packaging/previous-release has built")
     parser.add_argument("new", type=Path, help="the executable of this release")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("the test was ended"))

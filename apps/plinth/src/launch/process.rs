@@ -52,7 +52,7 @@ pub(crate) fn exit_with_open_stores(status: u8) -> ! {
     signal_hook::low_level::exit(status.into())
 }
 
-/// Saves the counts of the instrumented build that `tools/release` trains. LLVM does so in an exit handler, which
+/// Saves the counts of the instrumented build that `tools/packaging/release` trains. LLVM does so in an exit handler, which
 /// [`exit_with_open_stores`] skips; without this call the compiler would treat the storage as code that never runs.
 #[cfg(plinth_instrumented)]
 #[expect(unsafe_code, reason = "LLVM's function has no preconditions, and no safe binding")]

@@ -12,7 +12,7 @@ fn output(program: &str, argument: &str) -> anyhow::Result<String> {
 
 #[test]
 fn the_version_names_the_rocksdb_that_setup_downloads() {
-    let script = include_str!("../../../../tools/rocksdb");
+    let script = include_str!("../../../../tools/external/rocksdb");
     let pinned = script.lines().find_map(|line| line.strip_prefix("version=")).unwrap();
 
     let version = output(PLINTH, "version").unwrap();
