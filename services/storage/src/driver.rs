@@ -323,7 +323,7 @@ impl Driver {
         self.reader.on_advance(&mut self.shards, applied);
         self.feed.on_advance(&mut self.shards, tag, committed_before);
         self.slicer.start(&mut self.shards);
-        self.env.meters.show(self.shards.streams());
+        self.shards.show();
         self.start_writes()
     }
 
@@ -337,7 +337,7 @@ impl Driver {
             self.config_reader.on_flushed(&self.shards);
         }
         self.copy_source.retry(&mut self.shards);
-        self.env.meters.show(self.shards.streams());
+        self.shards.show();
         self.start_writes()
     }
 
@@ -388,7 +388,7 @@ impl Driver {
         self.feed.on_timer(&mut self.shards, now);
         self.config_reader.on_timer(&self.shards, now);
         self.copy_source.retry(&mut self.shards);
-        self.expiry.on_timer(&mut self.shards, now);
+        self.expiry.on_timer(&mut self.shards, self.kept_config.durable(), now);
         self.file_collector.on_timer(&mut self.shards, now);
         self.reshaper.on_timer(now);
     }

@@ -42,6 +42,8 @@ features! {
     SignedExtremes = 28, "min and max with negative numbers";
     /// A gateway that other machines can reach refuses anonymous callers, unless authentication was switched off.
     ClosedByDefault = 28, "a cluster that is open only on request";
+    /// Storages keep the history of quiet tenants in rows that the previous release would never delete.
+    Remnants = 28, "the history of quiet tenants beside a busy one";
 }
 
 /// The cluster's format level is too low for a feature.

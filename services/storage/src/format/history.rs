@@ -9,6 +9,7 @@
 //! | `feed_page` | the responses of that feed, and of the one from a stream's recent changes in memory |
 //! | [`summary`], [`summarizer`] | which ranges the expired changes have touched |
 //! | [`resumption`] | lets a watch of other ranges resume below the floor |
+//! | [`remnants`] | keeps the changes of quiet tenants below the floor, if their segments expire early |
 //! | `scrub` | verifies those rows for the replica check |
 //! | `kept_garbage` | the garbage in value files that segments keep on disk |
 //! | `writer_ranges` | the keys for which inherited segments count |
@@ -21,6 +22,7 @@
 //! 3. A feed response holds whole transactions, in order, and only committed ones.
 //! 4. A summary includes every change up to its own version. It is ignored unless that version reaches the floor.
 //! 5. The [large values](crate::format::large_values) that a change above the floor refers to are on disk.
+//! 6. A remnant is written before the floor passes its changes, and is not served once its deletion has begun.
 
 pub mod archive;
 mod chunk;
@@ -28,6 +30,7 @@ mod chunk_cache;
 pub(crate) mod feed_page;
 mod kept_garbage;
 pub mod reader;
+pub mod remnants;
 mod replaced_rows;
 pub mod resumption;
 pub(crate) mod scrub;

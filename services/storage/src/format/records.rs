@@ -12,6 +12,7 @@ use plinth_types::{Epoch, Key, KeyRange, Tag, Value, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::format::history::archive::Archive;
+use crate::format::history::remnants::Remnants;
 use crate::format::old_data::CURSOR;
 use crate::format::old_data::value_table::SEQUENCE;
 use crate::format::tables::{Base as _, OnDisk, SCAN, split};
@@ -84,6 +85,8 @@ pub struct Found {
     pub tags: BTreeMap<Tag, Position>,
     /// Each tag's history.
     pub archives: BTreeMap<Tag, Archive>,
+    /// The history of quiet tenants from below the floors of those archives.
+    pub remnants: Remnants,
     /// Former parents whose history is still on disk.
     pub ancestors: BTreeSet<Tag>,
     /// Tags that an assignment has left out since their copy was begun.
@@ -118,6 +121,7 @@ pub fn read(store: &dyn Store) -> Result<Found, ReadError> {
     Ok(Found {
         tags,
         archives,
+        remnants: Remnants::read(store)?,
         ancestors,
         released,
         copies,

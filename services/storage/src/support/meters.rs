@@ -111,14 +111,17 @@ impl Meters {
         }
     }
 
-    pub(crate) fn show<'a>(&self, streams: impl Iterator<Item = &'a Stream> + Clone) {
+    pub(crate) fn show<'a>(
+        &self,
+        streams: impl Iterator<Item = &'a Stream> + Clone,
+        history_bytes: impl FnOnce() -> u64,
+    ) {
         let Some(metrics) = &self.0 else { return };
         let bytes: usize = streams.clone().map(Stream::window_bytes).sum();
         let lags = streams
             .clone()
             .map(|stream| stream.version().0.saturating_sub(stream.durable().version.0));
-        let history: u64 = streams.clone().map(|stream| stream.archive().bytes()).sum();
-        metrics.history_bytes.set(i64::try_from(history).unwrap_or(i64::MAX));
+        metrics.history_bytes.set(i64::try_from(history_bytes()).unwrap_or(i64::MAX));
         metrics.window_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         metrics
             .lag_versions

@@ -28,6 +28,7 @@ use self::plan::{Plan, needs_new_copy};
 pub(crate) use self::pull::{Pull, Puller};
 pub(crate) use self::shard::{FlushHold, Shard};
 use crate::faults::{self, ShardFaults};
+use crate::format::history::remnants::Remnants;
 use crate::format::records::{Found, Position};
 use crate::refusal::{Breach, Refusal};
 use crate::shard::copy::Copying;
@@ -43,6 +44,7 @@ pub(crate) struct Shards {
     env: Arc<Env>,
     orders: Orders,
     holds: Holds,
+    remnants: Remnants,
     shards: BTreeMap<Tag, Shard>,
     /// Assigned tags whose parents have not ended here yet. They have no shard.
     waiting_children: Vec<TagAssignment>,
@@ -76,6 +78,7 @@ impl Shards {
             env,
             orders: Orders::new(epochs.fold(Epoch::ZERO, Epoch::max)),
             holds: Holds::default(),
+            remnants: found.remnants.clone(),
             shards: shards.collect(),
             waiting_children: Vec::new(),
             missing: BTreeSet::new(),
@@ -93,6 +96,24 @@ impl Shards {
 
     pub(crate) fn holds_mut(&mut self) -> &mut Holds {
         &mut self.holds
+    }
+
+    pub(crate) fn remnants(&self) -> &Remnants {
+        &self.remnants
+    }
+
+    pub(crate) fn remnants_mut(&mut self) -> &mut Remnants {
+        &mut self.remnants
+    }
+
+    /// Returns the bytes of all history on disk, before compression.
+    pub(crate) fn history_bytes(&self) -> u64 {
+        self.streams().map(|stream| stream.archive().bytes()).sum::<u64>() + self.remnants.bytes()
+    }
+
+    /// Updates the metrics of the shards.
+    pub(crate) fn show(&self) {
+        self.env.meters.show(self.streams(), || self.history_bytes());
     }
 
     /// Refuses the orders of earlier epochs from now on.

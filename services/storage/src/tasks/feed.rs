@@ -1,7 +1,7 @@
 //! The change feed: requests that wait for committed changes of ranges or of single keys.
 //!
 //! A subscriber is served from its shard's recent changes in memory, or from the archive if it is further behind. Below
-//! the archive's floor it continues only if its ranges have no expired change that it needs.
+//! the archive's floor it continues only if a remnant has the expired changes of its ranges, or if it needs none of them.
 //!
 //! Only the next batch tells a storage that the last one is committed. A subscriber that will ask a commit proxy instead gets
 //! changes as soon as they are applied. Its request ends with its epoch, so it never sees both sides of a rollback.
@@ -23,6 +23,7 @@ use plinth_types::{Key, KeyRange, Row, Tag, Version};
 use tokio::time::Instant;
 
 use crate::faults;
+use crate::format::history::reader::ArchiveRead;
 use crate::format::history::resumption::Resumption;
 use crate::format::row;
 use crate::format::tables;
@@ -91,10 +92,18 @@ pub(crate) struct ArchivedChanges {
     request: ChangesRequest,
     filter: Option<ChangeFilter>,
     reply: Reply<RowChanges>,
-    /// Present if the request begins below the archive's floor.
-    resumption: Option<Resumption>,
+    source: Source,
     /// `None` if some of the changes may have expired.
     result: Result<Option<RowChanges>, StoreError>,
+}
+
+/// The rows that a read has consulted.
+enum Source {
+    Archive,
+    /// The request begins below the archive's floor, and a remnant has its next changes.
+    Remnant(ArchiveRead),
+    /// The request begins below the archive's floor, and can continue only if it has missed nothing.
+    Summary(Resumption),
 }
 
 impl Feed {
@@ -281,7 +290,14 @@ impl Feed {
         let plan = match stream.archived_changes(request.after) {
             Ok(plan) => plan,
             Err(Refusal::HistoryGone { .. }) => {
-                return self.resume(shards, stream, request, filter, reply);
+                let remnant =
+                    stream.remnant_changes(shards.remnants(), &request.ranges, request.after);
+                return match remnant {
+                    Some((plan, through)) => {
+                        self.read_remnant(plan, through, request, filter, reply)
+                    }
+                    None => self.resume(shards, stream, request, filter, reply),
+                };
             }
             Err(refusal) => return refuse(reply, refusal),
         };
@@ -298,7 +314,23 @@ impl Feed {
                     changes_before_damage(request.after, through, read).map(Some)
                 }
             };
-            Box::new(ArchivedChanges { request, filter, reply, resumption: None, result })
+            Box::new(ArchivedChanges { request, filter, reply, source: Source::Archive, result })
+        }));
+    }
+
+    fn read_remnant(
+        &mut self,
+        plan: ArchiveRead,
+        through: Version,
+        request: ChangesRequest,
+        filter: Option<ChangeFilter>,
+        reply: Reply<RowChanges>,
+    ) {
+        self.archive_reads.push(self.env.read_archive(move |store| {
+            let read = |last| plan.changes(store, &request.ranges, last);
+            let result = changes_before_damage(request.after, through, read).map(Some);
+            let source = Source::Remnant(plan);
+            Box::new(ArchivedChanges { request, filter, reply, source, result })
         }));
     }
 
@@ -328,7 +360,7 @@ impl Feed {
                 request,
                 filter,
                 reply,
-                resumption: Some(resumption),
+                source: Source::Summary(resumption),
                 result,
             })
         }));
@@ -346,18 +378,22 @@ impl Feed {
 
     /// Responds with changes from the archive, or begins again if a flush has invalidated the read.
     pub(crate) fn finish(&mut self, shards: &mut Shards, read: ArchivedChanges) {
-        let ArchivedChanges { request, filter, reply, resumption, result } = read;
+        let ArchivedChanges { request, filter, reply, source, result } = read;
         let stream = match stream_for(shards, &request) {
             _ if reply.is_closed() => return,
             Ok(stream) => stream,
             Err(refusal) => return refuse(reply, refusal),
         };
-        let is_valid = match resumption {
-            Some(consulted) => {
+        let is_valid = match source {
+            Source::Remnant(consulted) => {
+                let now = stream.remnant_changes(shards.remnants(), &request.ranges, request.after);
+                now.is_some_and(|(plan, _)| plan == consulted)
+            }
+            Source::Summary(consulted) => {
                 resumption_for(shards, &request, filter).is_ok_and(|now| now == consulted)
             }
             // The read stopped at the version that was durable when it began, so later flushes added nothing to it.
-            None => stream.archived_changes(request.after).is_ok(),
+            Source::Archive => stream.archived_changes(request.after).is_ok(),
         };
 
         match result {

@@ -1,6 +1,9 @@
 //! The expiry of history on disk. This module summarizes a shard's expired changes, and then makes the flush due that
 //! deletes them. It also deletes the history of former parents, which have no flushes.
 //!
+//! If changes expire before their time, the write of the summary also saves those of quiet tenants as
+//! [remnants](crate::format::history::remnants). One step at a time adds or deletes remnants.
+//!
 //! A merge drops the history that only one of its parents has, and has no time to read much of it. A storage with several
 //! shards therefore summarizes large segments as soon as they are closed. Their expiry then uses the cached result.
 
@@ -11,12 +14,14 @@ use std::time::Duration;
 use plinth_api::storage::{HistoryLimits, HoldRequest, HoldUsage};
 use plinth_service::Exit;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
+use plinth_system_config::Recorded;
 use plinth_types::Tag;
 use tokio::time::Instant;
 
 use crate::faults;
 use crate::format::history::SegmentPart;
 use crate::format::history::archive::{Archive, Hold, Retention};
+use crate::format::history::remnants::{Extraction, Remnants, tenant_borders};
 use crate::format::history::summarizer::{MERGE_READ_BYTES, SummaryPlan};
 use crate::format::history::summary::Summary;
 use crate::format::records;
@@ -77,6 +82,28 @@ pub(crate) fn limits(env: &Env, shards: &Shards, tag: Tag, spare_bytes: u64) -> 
     Retention { hold, spare_bytes, ..Retention::new(limits, env.context.runtime().unix_ms()) }
 }
 
+/// Returns the limits of the whole storage. Without an assignment, the kept configuration has them.
+fn storage_limits(shards: &Shards, kept: &Recorded, spare_bytes: u64) -> HistoryLimits {
+    let parameters = &kept.config.parameters;
+    let HistoryLimits { ms, bytes } = match shards.orders().tags() {
+        [] => HistoryLimits { ms: parameters.history_ms, bytes: parameters.history_bytes },
+        _ => shards.orders().history(),
+    };
+    HistoryLimits { ms, bytes: bytes.min(spare_bytes) }
+}
+
+/// Prepares to save the changes of quiet tenants from those that a plan summarizes.
+fn extraction(
+    shards: &Shards,
+    plan: &SummaryPlan,
+    kept: &Recorded,
+    retention: &Retention,
+) -> Option<Extraction> {
+    let archive = shards.stream(plan.tag)?.archive();
+    let borders = tenant_borders(&kept.config)?;
+    Extraction::new(archive, (plan.tag, &plan.ranges), plan.through, borders, retention)
+}
+
 pub(crate) struct HistoryExpiry {
     env: Arc<Env>,
     /// The time of the next check. `None` while there is no history, so that an empty storage sleeps.
@@ -84,7 +111,8 @@ pub(crate) struct HistoryExpiry {
     /// Former parents whose history is still on disk.
     ancestors: BTreeSet<Tag>,
     /// Shards whose expired changes are waiting to be summarized. One is read at a time.
-    queue: Vec<SummaryPlan>,
+    queue: Vec<(SummaryPlan, Option<Extraction>)>,
+    /// True while a step that may change the remnants is in flight, or an early summary.
     is_summarizing: bool,
     /// The segments that have been summarized early. Each is read once, even if the cache has evicted its summary.
     summarized_early: BTreeSet<SegmentPart>,
@@ -93,8 +121,10 @@ pub(crate) struct HistoryExpiry {
 
 /// A disk operation that has finished.
 pub(crate) enum ExpiryStep {
-    Summarized(SummaryPlan, Summary),
-    SummaryStored(SummaryPlan, Result<(), StoreError>),
+    /// The remnants after an extraction come with the write that stores them.
+    Summarized(SummaryPlan, Summary, Option<(Remnants, Batch)>),
+    SummaryStored(SummaryPlan, Option<Remnants>, Result<(), StoreError>),
+    RemnantsDeleted(Result<(), StoreError>),
     SummarizedEarly,
     AncestorDeleted(Tag, Result<(), StoreError>),
 }
@@ -118,7 +148,8 @@ impl HistoryExpiry {
 
     pub(crate) fn schedule(&mut self, shards: &Shards) {
         let has_history = |it: &Stream| it.generation().is_some() && it.archive().bytes() > 0;
-        if self.due.is_none() && (!self.ancestors.is_empty() || shards.streams().any(has_history)) {
+        let has_leftovers = !self.ancestors.is_empty() || !shards.remnants().is_empty();
+        if self.due.is_none() && (has_leftovers || shards.streams().any(has_history)) {
             self.due = Some(Instant::now() + CHECK_INTERVAL);
         }
     }
@@ -127,7 +158,7 @@ impl HistoryExpiry {
         self.due
     }
 
-    pub(crate) fn on_timer(&mut self, shards: &mut Shards, now: Instant) {
+    pub(crate) fn on_timer(&mut self, shards: &mut Shards, kept: Option<&Recorded>, now: Instant) {
         if self.due.take_if(|due| *due <= now).is_none() {
             return;
         }
@@ -140,8 +171,7 @@ impl HistoryExpiry {
             .filter_map(|(stream, limits)| stream.check_retention(&limits));
         let plans = plans.collect();
         if !self.is_summarizing {
-            self.queue = plans;
-            self.summarize_next();
+            self.begin_expiry(shards, plans, kept, bytes);
         }
         if !self.is_summarizing {
             self.summarize_early(shards, bytes);
@@ -158,13 +188,48 @@ impl HistoryExpiry {
         }
     }
 
-    fn summarize_next(&mut self) {
+    /// Deletes the expired remnants, and then works through the plans.
+    fn begin_expiry(
+        &mut self,
+        shards: &mut Shards,
+        plans: Vec<SummaryPlan>,
+        kept: Option<&Recorded>,
+        spare_bytes: u64,
+    ) {
+        let Some(kept) = kept else {
+            self.queue = plans.into_iter().map(|plan| (plan, None)).collect();
+            return self.summarize_next(shards);
+        };
+        let limits = storage_limits(shards, kept, spare_bytes);
+        let retention = Retention::new(limits, self.env.context.runtime().unix_ms());
+        for plan in plans {
+            let extraction = extraction(shards, &plan, kept, &retention);
+            self.queue.push((plan, extraction));
+        }
+
+        match shards.remnants_mut().expire(limits, retention.now_ms) {
+            Some(batch) => {
+                // No sync is needed: if the write is lost, the remnants expire again after the next start.
+                let write = self.env.store.write(batch, Durability::Buffered);
+                self.steps.push(async move { ExpiryStep::RemnantsDeleted(write.await) });
+                self.is_summarizing = true;
+            }
+            None => self.summarize_next(shards),
+        }
+    }
+
+    fn summarize_next(&mut self, shards: &Shards) {
         self.is_summarizing = !self.queue.is_empty();
-        let Some(plan) = self.queue.pop() else { return };
+        let Some((plan, extraction)) = self.queue.pop() else { return };
+        let extraction = extraction.map(|extraction| (extraction, shards.remnants().clone()));
         let env = Arc::clone(&self.env);
         self.steps.push(self.env.read_disk(move |store| {
             let summary = env.summarizer.summarize(store, &plan);
-            ExpiryStep::Summarized(plan, summary)
+            let extracted = extraction.and_then(|(extraction, mut remnants)| {
+                let batch = extraction.run(store, &mut remnants).ok()?;
+                Some((remnants, batch))
+            });
+            ExpiryStep::Summarized(plan, summary, extracted)
         }));
     }
 
@@ -207,31 +272,48 @@ impl HistoryExpiry {
 
     pub(crate) fn finish(&mut self, shards: &mut Shards, step: ExpiryStep) -> Result<(), Exit> {
         match step {
-            ExpiryStep::Summarized(plan, mut summary) => {
+            ExpiryStep::Summarized(plan, mut summary, extracted) => {
                 let Some(shard) = shards.get(plan.tag).filter(|it| it.stream.is_current(&plan))
                 else {
-                    self.summarize_next();
+                    self.summarize_next(shards);
                     return Ok(());
                 };
                 shard.faults.on_summary(&mut summary);
 
-                let mut batch = Batch::new();
+                let (remnants, batch) = extracted.unzip();
+                let mut batch = batch.unwrap_or_default();
                 summary
                     .put(&mut batch, plan.tag)
                     .map_err(|error| Exit::failure(error.to_string()))?;
                 // Writes become durable in order, so the flush that raises the floor syncs this one too.
                 let write = self.env.store.write(batch, Durability::Buffered);
-                self.steps.push(async move { ExpiryStep::SummaryStored(plan, write.await) });
+                self.steps
+                    .push(async move { ExpiryStep::SummaryStored(plan, remnants, write.await) });
             }
-            ExpiryStep::SummarizedEarly => self.summarize_next(),
-            ExpiryStep::SummaryStored(plan, result) => {
+            ExpiryStep::SummarizedEarly => self.summarize_next(shards),
+            ExpiryStep::RemnantsDeleted(result) => {
+                match result {
+                    Ok(()) => shards.remnants_mut().forget_expired(),
+                    // The next check tries again.
+                    Err(StoreError::Full { .. }) => {}
+                    Err(error) => return Err(disk_failed(&error)),
+                }
+                shards.show();
+                self.summarize_next(shards);
+            }
+            ExpiryStep::SummaryStored(plan, remnants, result) => {
+                if let Some(remnants) = remnants
+                    && result.is_ok()
+                {
+                    *shards.remnants_mut() = remnants;
+                }
                 match (result, shards.get_mut(plan.tag)) {
                     (Ok(()), Some(shard)) => shard.stream.expire(&plan),
                     // The next check tries again. If the disk stays full, the history is dropped without a summary.
                     (Ok(()) | Err(StoreError::Full { .. }), _) => {}
                     (Err(error), _) => return Err(disk_failed(&error)),
                 }
-                self.summarize_next();
+                self.summarize_next(shards);
             }
             ExpiryStep::AncestorDeleted(_, Ok(())) => {}
             ExpiryStep::AncestorDeleted(tag, Err(error)) => {

@@ -17,6 +17,7 @@ mod newcomers_history;
 mod old_data;
 mod pull_pauses;
 mod reclaimer;
+mod remnants;
 mod replaced_rows;
 mod resumption;
 mod rows;

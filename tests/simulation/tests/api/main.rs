@@ -37,6 +37,7 @@ mod restores;
 mod revisions;
 mod rollouts;
 mod shapes;
+mod shared_history;
 mod skewed_txns;
 mod successors;
 mod updates;

@@ -36,7 +36,7 @@ const INHERITED: &[u8] = b"segments/";
 const WRITER_RANGES: &[u8] = b"segment-ranges/";
 const FORMAT: u8 = 1;
 /// A segment spans this fraction of the limits. History expires a segment at a time, and an old read consults each.
-const SEGMENTS: u64 = 8;
+pub(super) const SEGMENTS: u64 = 8;
 /// Bounds the work of a read if the clock keeps stepping or the limits keep changing.
 const MOST_SEGMENTS: usize = 256;
 /// Replaces [`MOST_SEGMENTS`] for held segments. A merge adds up those of its parents.
@@ -131,6 +131,15 @@ impl Segment {
         self.bytes < retention.segment_bytes
             && retention.now_ms.abs_diff(self.first_ms) < retention.limits.ms / SEGMENTS
     }
+}
+
+/// The changes after one version and up to the end of the next segment, with that segment's times.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpiringPeriod {
+    pub(super) after: Version,
+    pub(super) through: Version,
+    pub(super) first_ms: u64,
+    pub(super) last_ms: u64,
 }
 
 /// The row that describes the archive.
@@ -390,6 +399,19 @@ impl Archive {
         parts.filter(|it| it.first <= it.last && self.floor() < it.last).collect()
     }
 
+    /// Divides the changes from the floor to the end of a durable segment into periods, oldest first.
+    pub(super) fn periods_through(&self, version: Version) -> Vec<ExpiringPeriod> {
+        let mut periods = Vec::new();
+        let mut after = self.floor();
+        for &Segment { last, first_ms, last_ms, .. } in self.durable.all_segments() {
+            if after < last && last <= version {
+                periods.push(ExpiringPeriod { after, through: last, first_ms, last_ms });
+                after = last;
+            }
+        }
+        periods
+    }
+
     /// Returns the closed segments that have at least `min_bytes`.
     pub(crate) fn closed_segments(
         &self,
@@ -406,6 +428,10 @@ impl Archive {
     /// Returns the size of the largest segment.
     pub(crate) fn largest_segment(&self) -> u64 {
         self.durable.all_segments().map(|segment| segment.bytes).max().unwrap_or(0)
+    }
+
+    pub(super) fn range_floors(&self) -> &RangeVersions {
+        &self.range_floors
     }
 
     /// Refuses reads of a range below a version from now on.

@@ -288,6 +288,7 @@ impl PastScan<'_> {
         for (entry, chunk) in entries {
             let (key, version) = keys.parse_entry(&entry)?;
             if version > self.read.version
+                && segment.trusts_entry(version)
                 && self.read.writer_ranges.contains(segment.writer, key.as_bytes())
             {
                 replaced.entry(key).or_insert((segment, ChunkName::decode(&chunk)?));

@@ -33,6 +33,8 @@ const PREFIX: &[u8] = b"history/";
 const CHUNK: u8 = 0;
 const INDEX: u8 = 1;
 const FILE: u8 = 2;
+/// Marks the writer of a [remnant](super::remnants). Tags count up from 0, and never have this bit.
+pub(super) const REMNANT_BIT: u32 = 1 << 31;
 /// The stored size of a change beside its keys and values, about.
 const CHANGE_OVERHEAD: usize = 24;
 
@@ -44,6 +46,14 @@ pub(crate) struct SegmentPart {
     pub(crate) first: Version,
     /// The disk has the segment's changes up to here.
     pub(crate) last: Version,
+}
+
+impl SegmentPart {
+    /// Returns true if a read may use the index entry of a change at a version. An archive's segment
+    /// grows by all changes, and the read needs those. A remnant may grow by only some of a key's.
+    pub(super) fn trusts_entry(self, version: Version) -> bool {
+        version <= self.last || self.writer.0 & REMNANT_BIT == 0
+    }
 }
 
 /// Identifies a chunk within its segment.

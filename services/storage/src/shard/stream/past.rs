@@ -8,6 +8,7 @@ use super::Stream;
 use crate::format::history::archive::Retention;
 use crate::format::history::archive::export::HistoryRead;
 use crate::format::history::reader::ArchiveRead;
+use crate::format::history::remnants::Remnants;
 use crate::format::history::resumption::Resumption;
 use crate::format::history::summarizer::SummaryPlan;
 use crate::refusal::Refusal;
@@ -139,13 +140,7 @@ impl Stream {
     /// # Errors
     /// [`Refusal::PastGone`] if the version is no longer kept, [`Refusal::Future`] if it is not durable yet.
     pub fn archived_range(&self, range: &KeyRange, asked: Version) -> Result<ArchiveRead, Refusal> {
-        let version = match self.generation() {
-            // Nothing was committed between the recovery version and the epoch's first version.
-            Some(generation) if asked < generation.first_version => {
-                asked.min(generation.recovery_version)
-            }
-            _ => asked,
-        };
+        let version = self.last_commit_bound(asked);
         let read = match self.archived_changes(version) {
             // Without history, a large deletion expires at once. Its watchers must still learn why its rows are missing.
             Err(Refusal::HistoryGone { .. }) if self.archive().refuses(range, version) => {
@@ -164,6 +159,61 @@ impl Stream {
         } else {
             Ok(read)
         }
+    }
+
+    /// Returns the version at which to read in place of `asked`.
+    fn last_commit_bound(&self, asked: Version) -> Version {
+        match self.generation() {
+            // Nothing was committed between the recovery version and the epoch's first version.
+            Some(generation) if asked < generation.first_version => {
+                asked.min(generation.recovery_version)
+            }
+            _ => asked,
+        }
+    }
+
+    /// As [`Stream::archived_range`], but also below the floor if remnants lead up to it.
+    pub(crate) fn past_range(
+        &self,
+        remnants: &Remnants,
+        range: &KeyRange,
+        asked: Version,
+    ) -> Result<ArchiveRead, Refusal> {
+        // This refusal comes only after the checks of the loss floor and of the range floors.
+        let gone = match self.archived_range(range, asked) {
+            Err(gone @ Refusal::PastGone { .. }) => gone,
+            read => return read,
+        };
+
+        let version = self.last_commit_bound(asked);
+        let floor = self.archive().floor();
+        match remnants.segments_between(range, version, floor) {
+            Some(mut segments) if floor <= self.durable().version => {
+                let at_floor = self.archived_changes(floor)?;
+                segments.extend(&at_floor.segments);
+                Ok(ArchiveRead { version, segments, ..at_floor })
+            }
+            _ => Err(gone),
+        }
+    }
+
+    /// Prepares a read of the next changes below the floor from a remnant, and returns it with the
+    /// version at which it must end. Its result is valid if this returns the same read afterwards.
+    pub(crate) fn remnant_changes(
+        &self,
+        remnants: &Remnants,
+        ranges: &[KeyRange],
+        after: Version,
+    ) -> Option<(ArchiveRead, Version)> {
+        let floor = self.archive().floor();
+        if after >= floor || floor > self.durable().version || self.check_position(after).is_err() {
+            return None;
+        }
+
+        let (through, part) = remnants.next_changes(ranges, after)?;
+        let at_floor = self.archived_changes(floor).ok()?;
+        let read = ArchiveRead { version: after, segments: Vec::from_iter(part), ..at_floor };
+        Some((read, through.min(floor)))
     }
 
     /// Prepares the read of a page of the changes up to a version, for a new copy.

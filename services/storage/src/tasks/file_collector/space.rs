@@ -34,7 +34,7 @@ pub(super) fn measure(
     let garbage_bytes = files.bytes.saturating_sub(files.referred_bytes) + engine.garbage_bytes;
 
     // The size of the history includes the large values that it shares with current rows.
-    let archived_bytes: u64 = shards.streams().map(|stream| stream.archive().bytes()).sum();
+    let archived_bytes = shards.history_bytes();
     let unexplained_bytes = engine.stored_bytes.saturating_sub(live.bytes + garbage_bytes);
     let history_bytes = archived_bytes.min(unexplained_bytes).max(files.referred_bytes);
 

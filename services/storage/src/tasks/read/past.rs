@@ -169,5 +169,5 @@ fn plan(shards: &Shards, request: &RangeRowsRequest) -> Result<ArchiveRead, Refu
     if !stream.ranges().iter().any(|held| held.covers(range)) {
         return Err(Refusal::WrongShard(range.from.clone()));
     }
-    stream.archived_range(range, request.version)
+    stream.past_range(shards.remnants(), range, request.version)
 }
