@@ -20,7 +20,7 @@ use plinth_api::{ErrorCode, Nothing, Target, log, storage};
 use plinth_service::{Context, Failure, Manifest};
 use plinth_store::{Disk, StoreError};
 use plinth_system_config::Recorded;
-use plinth_types::{Epoch, ServiceKind, ServiceName, Tag};
+use plinth_types::{Epoch, ServiceKind, ServiceName, Tag, Version};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::sleep;
 
@@ -193,7 +193,10 @@ impl Cleaner {
         // The configuration does not say which directories predate a loss, so each of them may.
         let config = &recorded.config;
         let has_abandoned = config.sharding.origins.iter().any(|origin| origin.parents.is_empty());
-        if has_abandoned || config.versions.loss_floor.is_some() {
+        // A manual recovery that begins a new era records no loss floor.
+        let start = config.versions.epoch_start;
+        let has_new_era = start.is_some_and(|start| start.version.era_start() > Version::ZERO);
+        if has_abandoned || has_new_era || config.versions.loss_floor.is_some() {
             return Err(Obstacle::AfterLoss(entry.to_owned()));
         }
         Ok(())

@@ -9,7 +9,7 @@ use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::{Faults, Runtime};
 use plinth_service::Manifest;
 use plinth_store::Disk as _;
-use plinth_system_config::{Recorded, TagOrigin};
+use plinth_system_config::{EpochStart, Recorded, TagOrigin};
 use plinth_types::{Epoch, StoreId, Tag, Version};
 use tokio::time::{sleep, timeout};
 
@@ -126,6 +126,9 @@ async fn a_purge_keeps_a_directory_that_may_be_a_last_resort() {
     lacks_copy.config.layout.storage_teams[1].members.pop();
     let mut lost_commits = healthy.clone();
     lost_commits.config.versions.loss_floor = Some(Version(7));
+    let mut new_era = healthy.clone();
+    new_era.config.versions.epoch_start =
+        Some(EpochStart { version: Version(7).next_era().plus(1), unix_ms: 0 });
     let mut abandoned = healthy.clone();
     abandoned.config.sharding.origins.push(TagOrigin {
         tag: Tag(1),
@@ -139,6 +142,7 @@ async fn a_purge_keeps_a_directory_that_may_be_a_last_resort() {
         (None, ErrorCode::NotReady),
         (Some(lacks_copy), ErrorCode::NotReady),
         (Some(lost_commits), ErrorCode::Forbidden),
+        (Some(new_era), ErrorCode::Forbidden),
         (Some(abandoned), ErrorCode::Forbidden),
     ] {
         world.record(|recorded| *recorded = state);
