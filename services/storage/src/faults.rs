@@ -16,6 +16,7 @@ use plinth_types::{Key, KeyRange, Version};
 use tokio::time::sleep;
 
 use crate::format::history::ReferredFiles;
+use crate::format::history::remnants::Extraction;
 use crate::format::history::resumption::Resumption;
 use crate::format::history::summary::Summary;
 use crate::format::large_values::ValueStore;
@@ -208,6 +209,13 @@ pub(crate) fn on_shortage(runtime: &Runtime, is_short: bool) -> bool {
 /// A repair overlooks the damaged records.
 pub(crate) fn on_damaged_records<T>(runtime: &Runtime, records: Vec<T>) -> Vec<T> {
     if runtime.fault("storage.skips_repair") { Vec::new() } else { records }
+}
+
+/// A remnant claims to have all changes of its period, but has none.
+pub(crate) fn on_extraction(runtime: &Runtime, extraction: &mut Extraction) {
+    if runtime.fault("storage.remnants_lack_changes") {
+        extraction.forget_segments();
+    }
 }
 
 /// The disk seems to have no space for history.

@@ -193,6 +193,11 @@ impl ValueStore {
         ValueWriter { files: &self.files, age: Age::New }
     }
 
+    /// Returns the writer of the values of remnants. Call [`ValueFiles::end_remnant_appends`] afterwards.
+    pub(crate) fn remnant_writer(&self) -> ValueWriter<'_> {
+        ValueWriter { files: &self.files, age: Age::Remnant }
+    }
+
     /// Returns the length up to which every value stays in its row.
     pub(crate) fn always_inline_bytes(&self) -> usize {
         self.writer().always_inline_bytes()

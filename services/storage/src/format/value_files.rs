@@ -4,7 +4,7 @@
 //! A record is the row in its [stored form](crate::format::row), followed by the CRC-32C of the key and the row. Nothing reads a file
 //! in order, so it has no other structure, and the remains of a failed or torn write are ordinary garbage.
 //!
-//! All shards share the files. At most two take appends, and a restart begins new ones. The others are *sealed*: no stub
+//! All shards share the files. At most three take appends, and a restart begins new ones. The others are *sealed*: no stub
 //! will be added that points into them. [`crate::tasks::reclaimer`] removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -135,7 +135,7 @@ fn checksum(key: &[u8], whole: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), whole)
 }
 
-/// Selects one of the two files that take appends. Values that have lived long are kept apart from new ones, most of which
+/// Selects one of the three files that take appends. Values that have lived long are kept apart from new ones, most of which
 /// are soon replaced, so that they are not moved again with each file of those.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Age {
@@ -143,6 +143,8 @@ pub(crate) enum Age {
     New,
     /// A value that is copied or moved.
     Old,
+    /// A value that only a [remnant](crate::format::history::remnants) refers to.
+    Remnant,
 }
 
 /// The sizes that decide what goes into which file.
@@ -165,7 +167,10 @@ pub struct ValueFiles {
 struct Allocation {
     next_file: u32,
     /// The number and length of the file that takes the appends of each [`Age`].
-    unsealed: [Option<(u32, u32)>; 2],
+    unsealed: [Option<(u32, u32)>; 3],
+    /// The files with appends for remnants that may not have been handed to the store yet. A census
+    /// does not count them as sealed, since it would miss their references.
+    awaited: BTreeSet<u32>,
     /// The files that this process has written, until a census finds no stub that points into them.
     referable: BTreeSet<u32>,
     /// The bytes appended since the last census began, or `None` if no row has been written since.
@@ -178,7 +183,8 @@ impl ValueFiles {
         let last = existing.keys().next_back().copied();
         let allocation = Mutex::new(Allocation {
             next_file: last.unwrap_or(0) + 1,
-            unsealed: [None; 2],
+            unsealed: [None; 3],
+            awaited: BTreeSet::new(),
             referable: BTreeSet::new(),
             // The garbage of the previous process is unknown.
             written_bytes: last.map(|_| 0),
@@ -191,7 +197,8 @@ impl ValueFiles {
         self.limits
     }
 
-    /// Adds the record of a whole row to a batch. The batch must be handed to the store before a census can begin.
+    /// Adds the record of a whole row to a batch. The batch must be handed to the store before a
+    /// census can begin, or for [`Age::Remnant`] before [`ValueFiles::end_remnant_appends`].
     pub(crate) fn append(&self, batch: &mut Batch, age: Age, key: &[u8], row: &Row) -> Place {
         let record = encode_record(key, row);
 
@@ -204,10 +211,22 @@ impl ValueFiles {
             allocation.next_file += 1;
             allocation.referable.insert(file);
         }
+        if matches!(age, Age::Remnant) {
+            allocation.awaited.insert(file);
+        }
         *allocation.written_bytes.get_or_insert(0) += record.len() as u64;
 
         batch.append(file, offset, record.into());
         Place::new(file, offset)
+    }
+
+    /// Notes that every batch with values of remnants has been handed to the store, or dropped.
+    pub(crate) fn end_remnant_appends(&self) {
+        let mut allocation = self.allocation.lock();
+        if !allocation.awaited.is_empty() {
+            allocation.awaited.clear();
+            allocation.written_bytes.get_or_insert(0);
+        }
     }
 
     /// Notes a write of rows, which may have replaced values.
@@ -228,7 +247,9 @@ impl ValueFiles {
         let mut allocation = self.allocation.lock();
         allocation.written_bytes = None;
         let Allocation { next_file, unsealed, .. } = *allocation;
-        move |file| file < next_file && unsealed.iter().flatten().all(|(open, _)| *open != file)
+        let mut open = allocation.awaited.clone();
+        open.extend(unsealed.iter().flatten().map(|(file, _)| *file));
+        move |file| file < next_file && !open.contains(&file)
     }
 
     /// Seals a file before it is full. Only the next census can find it empty.
@@ -248,5 +269,23 @@ impl ValueFiles {
     /// Returns false if a file must gain no new reference. The window can remember a place long after its value was moved.
     pub(crate) fn accepts_references(&self, file: u32) -> bool {
         self.allocation.lock().referable.contains(&file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_file_of_remnants_is_sealed_only_once_its_batch_is_handed_over() {
+        let limits = FileLimits { value_bytes: 8, file_bytes: 10 };
+        let files = ValueFiles::new(&BTreeMap::new(), limits);
+        let row = Row::new("a value that fills its file".into(), Some(Version(1)));
+        let file = files.append(&mut Batch::new(), Age::Remnant, b"key", &row).file();
+        assert!(!files.begin_census()(file));
+
+        files.end_remnant_appends();
+        assert!(files.written_bytes().is_some(), "no census would follow");
+        assert!(files.begin_census()(file));
     }
 }

@@ -15,7 +15,7 @@ use plinth_api::storage::{HistoryLimits, HoldRequest, HoldUsage};
 use plinth_service::Exit;
 use plinth_store::{Batch, Durability, Store as _, StoreError};
 use plinth_system_config::Recorded;
-use plinth_types::Tag;
+use plinth_types::{Key, Tag};
 use tokio::time::Instant;
 
 use crate::faults;
@@ -33,6 +33,9 @@ use crate::support::shards::Shards;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The size from which a segment is summarized before it expires. A merge can read all smaller ones itself.
 const EARLY_SUMMARY_BYTES: u64 = 2 << 20;
+/// The fault point at which every segment expires at once, and all keys count as one quiet tenant's.
+/// A simulation's usual workloads have no users, and write too little to reach remnants otherwise.
+const ONLY_REMNANTS: &str = "storage.keeps_only_remnants";
 
 /// Returns the free bytes above the disk's reserve. History takes no more than that, so it is gone
 /// before commits are refused for lack of space.
@@ -77,7 +80,9 @@ pub(crate) fn hold_usage(env: &Env, shards: &Shards) -> HoldUsage {
 pub(crate) fn limits(env: &Env, shards: &Shards, tag: Tag, spare_bytes: u64) -> Retention {
     let share = |bytes| shards.share(tag, bytes, |stream| stream.archive().bytes());
     let history = shards.orders().history();
-    let limits = HistoryLimits { bytes: share(history.bytes.min(spare_bytes)), ..history };
+    let bytes = share(history.bytes.min(spare_bytes));
+    let bytes = if env.fault(ONLY_REMNANTS) { bytes.min(1) } else { bytes };
+    let limits = HistoryLimits { bytes, ..history };
     let hold = hold(shards, spare_bytes).map(|hold| Hold { bytes: share(hold.bytes), ..hold });
     Retention { hold, spare_bytes, ..Retention::new(limits, env.context.runtime().unix_ms()) }
 }
@@ -94,14 +99,23 @@ fn storage_limits(shards: &Shards, kept: &Recorded, spare_bytes: u64) -> History
 
 /// Prepares to save the changes of quiet tenants from those that a plan summarizes.
 fn extraction(
+    env: &Env,
     shards: &Shards,
     plan: &SummaryPlan,
     kept: &Recorded,
     retention: &Retention,
 ) -> Option<Extraction> {
     let archive = shards.stream(plan.tag)?.archive();
-    let borders = tenant_borders(&kept.config)?;
-    Extraction::new(archive, (plan.tag, &plan.ranges), plan.through, borders, retention)
+    let borders = if env.fault(ONLY_REMNANTS) {
+        Arc::from([Key::default()])
+    } else {
+        tenant_borders(&kept.config)?
+    };
+
+    let mut extraction =
+        Extraction::new(archive, (plan.tag, &plan.ranges), plan.through, borders, retention)?;
+    faults::on_extraction(env.runtime(), &mut extraction);
+    Some(extraction)
 }
 
 pub(crate) struct HistoryExpiry {
@@ -203,7 +217,7 @@ impl HistoryExpiry {
         let limits = storage_limits(shards, kept, spare_bytes);
         let retention = Retention::new(limits, self.env.context.runtime().unix_ms());
         for plan in plans {
-            let extraction = extraction(shards, &plan, kept, &retention);
+            let extraction = extraction(&self.env, shards, &plan, kept, &retention);
             self.queue.push((plan, extraction));
         }
 
@@ -219,6 +233,8 @@ impl HistoryExpiry {
     }
 
     fn summarize_next(&mut self, shards: &Shards) {
+        // The write of the previous extraction has ended, or was never begun.
+        self.env.store.files().end_remnant_appends();
         self.is_summarizing = !self.queue.is_empty();
         let Some((plan, extraction)) = self.queue.pop() else { return };
         let extraction = extraction.map(|extraction| (extraction, shards.remnants().clone()));

@@ -1,15 +1,18 @@
 //! A quiet tenant's history, while another tenant's overwrites exceed the limit on bytes.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
-use plinth_api::ErrorCode;
 use plinth_api::log::{KEEP, KeepRequest};
 use plinth_api::storage::{
-    ASSIGN, Assignment, ChangesRequest, HOLD, HistoryLimits, HoldRequest, READ_RANGE_ROWS,
-    ROW_CHANGES, RangeRead,
+    ASSIGN, Assignment, ChangesRequest, DEFRAGMENT, HOLD, HistoryLimits, HoldRequest,
+    READ_RANGE_ROWS, ROW_CHANGES, RangeRead,
 };
+use plinth_api::{ErrorCode, Nothing};
 use plinth_runtime::Runtime;
-use plinth_store::SimulatedDisk;
+use plinth_storage::format::tables::{META, TABLES};
+use plinth_store::data_files::FILES;
+use plinth_store::{Direction, Disk as _, SimulatedDisk, Table};
 use plinth_system_config::{FORMAT_LEVEL, Grant, Permission, User};
 use plinth_types::{Epoch, Key, KeyRange, Mutation, Row, Value, Version};
 
@@ -177,6 +180,34 @@ async fn a_quiet_tenant_keeps_its_exact_history_until_that_is_old() {
         async { while tenants.list("quiet/", first).await != Err(ErrorCode::TransactionTooOld) {} };
     tokio::time::timeout(PATIENCE, expired).await.unwrap();
     assert_eq!(tenants.watch("quiet/", first).await, Err(ErrorCode::HistoryGone));
+}
+
+/// Returns true if the synced rows of a storage's table have a value.
+async fn has_value(disk: &SimulatedDisk, table: Table, value: &str) -> bool {
+    let directory = Path::new("/data/storage-1");
+    let copy = new_disk();
+    copy.put_back(&disk.image(directory)).unwrap();
+    let store = copy.open(&directory.join("store"), &TABLES).await.unwrap();
+    let rows = store.scan(table, b"", None, Direction::Forward, usize::MAX).unwrap();
+    rows.iter().any(|(_, bytes)| bytes.windows(value.len()).any(|part| part == value.as_bytes()))
+}
+
+#[tokio::test]
+async fn a_replaced_value_outlasts_a_defragmentation_only_while_a_remnant_needs_it() {
+    let tenants = flooded(FORMAT_LEVEL).await;
+    let secret = "0".repeat(1_000);
+    let (version, keys) = &tenants.states[2];
+    tenants.storage.ask(DEFRAGMENT, &Nothing {}).await.unwrap();
+    assert_eq!(tenants.list("quiet/", *version).await.as_ref(), Ok(keys));
+    assert!(has_value(&tenants.disk, FILES, &secret).await);
+    assert!(!has_value(&tenants.disk, META, &secret).await, "only a compaction would remove it");
+
+    tenants.assign(HistoryLimits { ms: 1, ..LIMITS }).await;
+    tenants.storage.status_when(|status| status.tags[1].history >= tenants.last).await;
+    let expired = async { while tenants.list("quiet/", *version).await.is_ok() {} };
+    tokio::time::timeout(PATIENCE, expired).await.unwrap();
+    tenants.storage.ask(DEFRAGMENT, &Nothing {}).await.unwrap();
+    assert!(!has_value(&tenants.disk, FILES, &secret).await);
 }
 
 #[tokio::test]

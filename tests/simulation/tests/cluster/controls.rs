@@ -138,6 +138,9 @@ controls! {
         a_storage_whose_large_clears_raise_no_floor:
             "storage.clear_without_floor" by ["model: old read", "model: count"];
     }
+    remnants {
+        a_storage_whose_remnants_lack_changes: "storage.remnants_lack_changes" by ["model: "];
+    }
     leases {
         a_lease_clock_that_runs_fast: "leases.fast_clock" by ["model: early lease"];
         a_lease_clock_that_runs_slow: "leases.slow_clock" by ["model: late lease"];

@@ -13,10 +13,14 @@
 //! | row in the table `meta` | content |
 //! |---|---|
 //! | `remnant/`, writer and name | the description |
-//! | those of a [segment](super::segment) | the changes, with whole values and an index entry for every replaced row |
+//! | those of a [segment](super::segment) | the changes, with an index entry for every replaced row |
 //!
 //! Both are written and deleted in one batch. The segment's writer is the shard's tag with the
-//! highest bit set, so no archive deletes it, and it keeps no value file on disk.
+//! highest bit set, so no archive deletes it.
+//!
+//! Large values are copied into [value files](crate::format::value_files) that only remnants use.
+//! Their original files mostly hold the loud tenant's garbage, and in the table `meta` a deleted
+//! secret would stay on disk until some compaction.
 
 mod extraction;
 

@@ -348,7 +348,8 @@ pub(crate) fn referred_files(store: &dyn Reader) -> Result<ReferredFiles, StoreE
             let (file, is_new) =
                 entry[entries.len()..].split_first_chunk().ok_or_else(malformed)?;
             let segments = files.entry(u32::from_be_bytes(*file)).or_default();
-            if is_new == [1] {
+            // The files of remnants count towards their own budget, and make no segment expire.
+            if is_new == [1] && writer.0 & REMNANT_BIT == 0 {
                 segments.push((writer, first));
             }
         }

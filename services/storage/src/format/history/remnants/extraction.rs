@@ -19,6 +19,7 @@ use crate::format::history::segment::{
     Chunks, Layout, REMNANT_BIT, SegmentKeys, SegmentPart, damaged,
 };
 use crate::format::history::writer_ranges::WriterRanges;
+use crate::format::large_values::{ValueStore, ValueWriter};
 use crate::format::tables::{self, SCAN};
 
 /// The bytes of one period that are kept at most, since they pass through memory.
@@ -107,6 +108,11 @@ impl Extraction {
         })
     }
 
+    /// Overlooks every change. Only a negative control does this.
+    pub(crate) fn forget_segments(&mut self) {
+        self.parts.clear();
+    }
+
     /// Adds the periods to `remnants`, and returns the write that makes the disk agree. Blocks.
     /// A period that cannot be read leaves a gap, so that damage does not keep it from expiring.
     ///
@@ -114,7 +120,7 @@ impl Extraction {
     /// A record cannot be encoded, which is a bug.
     pub(crate) fn run(
         &self,
-        store: &dyn Reader,
+        store: &ValueStore,
         remnants: &mut Remnants,
     ) -> Result<Batch, StoreError> {
         // After a crash, remnants may already have some of the periods.
@@ -127,7 +133,10 @@ impl Extraction {
             let free = budget(self.limits).checked_sub(remnants.bytes() + DESCRIPTION_BYTES);
             let Some(free) = free.filter(|_| !remnants.has_garbage) else { break };
             match self.select(store, remnants, period, free) {
-                Ok(selection) => self.add(&mut batch, remnants, period, selection)?,
+                Ok(mut selection) => {
+                    separate_values(&mut batch, &mut selection.changes, store.remnant_writer());
+                    self.add(&mut batch, remnants, period, selection)?;
+                }
                 Err(error) => tracing::warn!(%error, "cannot keep the history of quiet tenants"),
             }
         }
@@ -288,7 +297,18 @@ impl Extraction {
     }
 }
 
-/// Returns the size of a change in a remnant, where it has its whole values.
+/// Appends the large values of some changes to files, and leaves references in their place.
+fn separate_values(batch: &mut Batch, changes: &mut [RowChange], writer: ValueWriter<'_>) {
+    for RowChange { key, row, previous, .. } in changes {
+        for whole in row.iter_mut().chain(previous) {
+            if writer.separates(key, whole) {
+                *whole = writer.put(batch, key, whole).stub(whole);
+            }
+        }
+    }
+}
+
+/// Returns the size of a change in a remnant, with the copies of its large values.
 fn stored_bytes(change: &RowChange) -> u64 {
     let values: usize =
         change.row.iter().chain(&change.previous).map(|row| row.value_bytes()).sum();
