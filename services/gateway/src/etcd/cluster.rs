@@ -300,7 +300,12 @@ fn describe_stale_copy(
         if team.joining.iter().any(|newcomer| newcomer.service == *storage) {
             return Some(format!("{storage} is still copying shard {}", team.tag));
         }
-        if team.members.iter().any(|member| member.service == *storage) {
+        if let Some(member) = team.members.iter().find(|member| member.service == *storage) {
+            // A storage that has lost its directory starts with an empty one, and reports no tags.
+            // An unused directory on another node may then be the last copy.
+            if member.store != status.store {
+                return Some(format!("{storage} needs a new copy of shard {}", team.tag));
+            }
             assigned.insert(team.tag);
         }
     }
