@@ -14,11 +14,11 @@
 //! | `destinations`, `notices` | remember where the cluster has backed up, and send changes of users there |
 //! | `verification`, `restore` | the jobs that read a backup |
 //! | `writer` | writes a timeline: `segments`, `snapshots` and `expiry` |
-//! | `supervisor` | takes the jobs that nobody runs |
+//! | `supervisor`, `runner` | take the jobs that nobody runs |
 //! | `status`, `agent` | the operations behind the REST routes |
 //!
 //! Each module uses only those above it. The public items let a higher layer add a job: it
-//! implements [`Job`] for its state, and passes its work to [`Agent::supervise`].
+//! implements [`Job`] for its state, and passes its work to [`JobRunner::supervise`].
 
 mod agent;
 mod backup;
@@ -31,6 +31,7 @@ mod holds;
 mod notices;
 mod restore;
 mod rows;
+mod runner;
 mod status;
 mod stored_marks;
 mod supervisor;
@@ -51,4 +52,5 @@ pub use restore::{
     keep_last_writes, marker_of_cluster, pack, undo_restore, unpack, write_reading_ahead,
 };
 pub use rows::Rows;
+pub use runner::JobRunner;
 pub use writer::WriterHook;

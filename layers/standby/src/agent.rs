@@ -10,7 +10,7 @@ use plinth_api::standby::{
 use plinth_backup::jobs::{
     Agent, Backup, Env, JobKind, Original, Rows, WITHIN, last_settings, refused,
 };
-use plinth_backup::{Error, format_point};
+use plinth_backup::{Error, JobRunner, format_point};
 use plinth_service::Context;
 use plinth_system_config::backup::{
     BackupChange, BackupError, Backups, Fence, Promotion, Restore, Standby, StandbyChange, Tenure,
@@ -47,12 +47,13 @@ impl StandbyAgent {
     /// Starts the tasks, for as long as the service lives. `backups` must have been started with
     /// [`guard_writer`](crate::guard_writer).
     #[must_use]
-    pub fn start(context: &Context, backups: Arc<Agent>) -> StandbyAgent {
-        let (scope, env) = (context.scope(), Arc::clone(backups.env()));
-        drop(scope.spawn("hurrying switches", hurry_switches(Arc::clone(&backups))));
+    pub fn start(context: &Context, backups: Arc<Agent>, runner: &JobRunner) -> StandbyAgent {
+        let (scope, env) = (context.scope(), Arc::clone(runner.env()));
+        let hurrying = hurry_switches(Arc::clone(&backups), Arc::clone(&env));
+        drop(scope.spawn("hurrying switches", hurrying));
         drop(scope.spawn("watching former backups", primary::watch_former(Arc::clone(&env))));
         drop(scope.spawn("resuming a standby", job::resume(Arc::clone(&env))));
-        backups.supervise::<StandbyJob>(scope, JobKind::Standby, |env, claim| {
+        runner.supervise::<StandbyJob>(scope, JobKind::Standby, |env, claim| {
             Box::pin(job::run(env, claim))
         });
         StandbyAgent { backups, env }
@@ -311,8 +312,8 @@ impl StandbyAgent {
 }
 
 /// Ends the wait for the next poll at each step of a switch between clusters, since clients wait for those.
-async fn hurry_switches(backups: Arc<Agent>) {
-    let (mut layouts, mut seen) = (backups.env().database.layouts(), None);
+async fn hurry_switches(backups: Arc<Agent>, env: Arc<Env>) {
+    let (mut layouts, mut seen) = (env.database.layouts(), None);
     while layouts.changed().await.is_ok() {
         let step = layouts
             .borrow_and_update()

@@ -4,67 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_backup::{Destinations, MemoryBucket};
-use plinth_runtime::Listener;
 use plinth_service::{BODY_BUDGET, KnownCoordinators, PortSettings};
-use plinth_system_config::JwksSource;
-use plinth_tls::{ClientFiles, UserAcceptor};
 
-/// Downloads the document at a JWKS URL, or returns why that failed.
-pub type DownloadJwks = fn(JwksSource) -> BoxFuture<'static, Result<Vec<u8>, String>>;
-
-/// The TLS of the port for etcd's API.
-#[derive(Clone)]
-pub struct EtcdTls {
-    /// Performs the handshakes. It begins with the policy of `files`.
-    pub acceptor: Arc<UserAcceptor>,
-    /// The files of `--etcd-client-ca` and `--etcd-client-crl`.
-    pub files: ClientFiles,
-}
-
-/// The port on which a gateway serves etcd's API.
-pub struct EtcdPort {
-    /// The socket, without TLS.
-    pub listener: Listener,
-    /// The URL at which clients reach it.
-    pub url: String,
-    /// Adds TLS to each connection.
-    pub tls: Option<EtcdTls>,
-    /// True if clients need a certificate or a token even while the cluster has no users, also at the HTTP API.
-    pub requires_credentials: bool,
-}
-
-/// The limits of etcd's API, each at least 1, and the version that it reports.
-#[derive(Clone, Debug)]
-pub struct EtcdConfig {
-    /// Connections to its port.
-    pub connections: usize,
-    /// Open streams, and calls that wait for a lock or an election. Kubernetes opens a stream for every watch.
-    pub streams: usize,
-    /// Watches on all streams. They share their requests to storages, so each costs only a few kilobytes.
-    pub watches: usize,
-    /// Operations in a Txn, counted as by etcd's `--max-txn-ops`.
-    pub txn_operations: usize,
-    /// The release of etcd that clients are told, as `MAJOR.MINOR.PATCH`.
-    pub version: String,
-}
-
-impl Default for EtcdConfig {
-    fn default() -> EtcdConfig {
-        EtcdConfig {
-            connections: 4_096,
-            streams: 16_384,
-            watches: 32_768,
-            txn_operations: 128,
-            // The release whose permissions the gateway follows. Scanners flag earlier ones, and Go's client 3.7 can reject
-            // those before 3.6. kubeadm requires 3.5.24. Kubernetes infers only that it may request watch progress, from
-            // 3.5.13 on, and tries RangeStream whatever the version.
-            version: "3.7.1".to_owned(),
-        }
-    }
-}
+use crate::access::signed_tokens::DownloadJwks;
+use crate::core::limits::Limits;
+use crate::etcd::config::EtcdConfig;
+use crate::http::state::HttpConfig;
 
 /// A gateway's configuration.
 #[derive(Clone, Debug)]
@@ -140,14 +87,27 @@ impl Config {
         }
     }
 
-    /// Returns how long a request may wait for its user's rate limits. `timeout` is the client's, if it has named one.
-    pub(crate) fn rate_wait(&self, timeout: Option<Duration>) -> Duration {
-        timeout.map_or(self.deadline, |timeout| timeout.min(self.deadline)) / 5 * 4
+    pub(crate) fn data_limits(&self) -> Limits {
+        Limits {
+            deadline: self.deadline,
+            requests: self.requests,
+            watches: self.watches,
+            grouped_watches: self.etcd.watches,
+            answer_bytes: self.answer_bytes,
+            watch_bytes: self.watch_bytes,
+            body_bytes: self.body_bytes,
+            hold_timeout: self.backup.hold_timeout,
+        }
     }
 
-    /// Returns how long a request may wait for a slot. A call of etcd's API needs two.
-    pub(crate) fn slot_wait(&self, timeout: Option<Duration>) -> Duration {
-        self.rate_wait(timeout) / 2
+    pub(crate) fn http(&self) -> HttpConfig {
+        HttpConfig {
+            foreman: self.foreman.clone(),
+            traces: self.traces.clone(),
+            connections: self.connections,
+            transactions: self.transactions,
+            transaction_bytes: self.transaction_bytes,
+        }
     }
 
     /// Returns the limits of the HTTP API's port.

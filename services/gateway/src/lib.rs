@@ -50,10 +50,15 @@ mod http;
 mod import;
 mod usage;
 
+pub use access::signed_tokens::DownloadJwks;
 pub use access::token_hash;
-pub use config::{Config, DownloadJwks, EtcdConfig, EtcdPort, EtcdTls};
+pub use cluster::EtcdTls;
+pub use config::Config;
+pub use etcd::config::{EtcdConfig, EtcdPort};
 pub use etcd::etcd_routes;
 pub use http::routes::openapi;
+
+use std::sync::Arc;
 
 use futures::future::join;
 use plinth_client::Database;
@@ -99,17 +104,16 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         host.public_addr(),
         etcd.as_ref(),
     ) {
-        Ok(gateway) => gateway,
+        Ok(gateway) => Arc::new(gateway),
         Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
     };
-    let routes = http::routes::shared_routes()
-        .clone()
-        .with_state(http::state::HttpGateway::start(gateway.clone()));
+    let routes = http::routes::shared_routes().clone().with_state(gateway.http.clone());
     let main = |shell: SharedShell| async move {
-        let etcd = match etcd.map(|port| etcd::serve(&gateway, shell.clone(), port)).transpose() {
-            Ok(etcd) => etcd,
-            Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
-        };
+        let etcd =
+            match etcd.map(|port| etcd::serve(&gateway.etcd, shell.clone(), port)).transpose() {
+                Ok(etcd) => etcd,
+                Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+            };
         let etcd_connections = etcd.as_ref().map(|etcd| etcd.connection_counter());
         let _usage =
             usage::UsageMetrics::export(&gateway, database.clone(), shell, etcd_connections)

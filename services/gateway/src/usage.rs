@@ -21,7 +21,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// Updates its metrics before each scrape, until it is dropped.
 pub(crate) struct UsageMetrics {
-    gateway: Gateway,
+    gateway: Arc<Gateway>,
     database: Database,
     shell: SharedShell,
     count_etcd_connections: Option<Box<dyn Fn() -> usize + Send + Sync>>,
@@ -37,14 +37,14 @@ pub(crate) struct UsageMetrics {
 
 impl UsageMetrics {
     pub(crate) fn export(
-        gateway: &Gateway,
+        gateway: &Arc<Gateway>,
         database: Database,
         shell: SharedShell,
         count_etcd_connections: Option<Box<dyn Fn() -> usize + Send + Sync>>,
     ) -> Result<Arc<UsageMetrics>, MetricError> {
-        let metrics = gateway.context().metrics();
+        let metrics = gateway.context.metrics();
         let usage = Arc::new(UsageMetrics {
-            gateway: gateway.clone(),
+            gateway: Arc::clone(gateway),
             database,
             shell,
             count_etcd_connections,
@@ -78,13 +78,13 @@ impl UsageMetrics {
 
         // The context keeps the callback, so a strong reference would form a cycle.
         let weak = Arc::downgrade(&usage);
-        gateway.context().before_metrics(move || {
+        gateway.context.before_metrics(move || {
             let usage = weak.upgrade();
             async move {
                 let Some(usage) = usage else { return };
                 usage.update_ports();
 
-                let scope = usage.gateway.context().scope().clone();
+                let scope = usage.gateway.context.scope().clone();
                 let _ = timeout(WAIT, scope.spawn("counting leases", usage.update_leases())).await;
             }
             .boxed()
@@ -96,8 +96,8 @@ impl UsageMetrics {
         let set = |gauges: &GaugeVec, api: &str, value: usize| {
             gauges.with_label_values(&[api]).set(i64::try_from(value).unwrap_or(i64::MAX));
         };
-        let config = self.gateway.config();
-        let (http_watches, etcd_watches) = self.gateway.engine().open_watches();
+        let config = &self.gateway.config;
+        let (http_watches, etcd_watches) = self.gateway.engine.open_watches();
 
         set(&self.connections, "http", self.shell.connections());
         set(&self.connections_limit, "http", config.connections);
@@ -120,7 +120,7 @@ impl UsageMetrics {
         *next_count = Instant::now() + MIN_PAUSE;
 
         // A wait for a recovery costs the storages nothing, so it does not lengthen the pause.
-        let within = self.gateway.config().deadline;
+        let within = self.gateway.config.deadline;
         let Ok(version) = self.database.read_version(within).await else {
             return self.leases.reset();
         };

@@ -6,32 +6,30 @@ mod settings;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
 use plinth_api::space::HistoryHolder;
 use plinth_client::{ClientError, Database};
 use plinth_data::LongReads;
-use plinth_runtime::Scope;
 use plinth_service::Context;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Fence, Location};
-use plinth_telemetry::{CounterVec, MetricError};
+use plinth_telemetry::MetricError;
 use plinth_types::{ClusterId, KeyRange, Mutation};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 pub use self::settings::Readers;
 use super::backup::Backup;
-use super::claim::{Claim, Job, JobKind, Record};
+use super::claim::{Job, JobKind, Record};
 use super::env::{Env, Limits, Order, OrderChange, WITHIN};
 use super::flush::flush;
 use super::holds::{FullHold, HoldReporter, HoldSummary};
 use super::restore::{Restoring, sweep};
 use super::rows::Rows;
-use super::stored_marks;
-use super::supervisor::{poll, supervise};
+use super::runner::JobRunner;
+use super::supervisor::poll;
 use super::verification::Verify;
 use super::writer::WriterHook;
-use super::{notices, verification, writer};
+use super::{notices, stored_marks, verification, writer};
 use crate::{At, Destinations, Error, Verification};
 
 /// How long a stop waits for the last commits to be uploaded.
@@ -43,7 +41,6 @@ pub struct Agent {
     rows: watch::Receiver<Option<Rows>>,
     wake: Arc<Notify>,
     holds: watch::Receiver<HoldSummary>,
-    failures: CounterVec,
 }
 
 impl Agent {
@@ -60,7 +57,7 @@ impl Agent {
         order: OrderChange,
         long_reads: LongReads,
         hook: WriterHook,
-    ) -> Result<Agent, MetricError> {
+    ) -> Result<(Agent, JobRunner), MetricError> {
         let (scope, metrics) = (context.scope(), context.metrics());
         let failures = metrics.counter_vec(
             "backup_failures_total",
@@ -87,17 +84,18 @@ impl Agent {
         drop(scope.spawn("storing time marks", stored_marks::keep(Arc::clone(&env), rows.clone())));
 
         let (sender, holds) = watch::channel(HoldSummary::default());
-        let agent = Agent { env: Arc::clone(&env), rows: rows.clone(), wake, holds, failures };
+        let agent = Agent { env: Arc::clone(&env), rows: rows.clone(), wake, holds };
+        let runner = JobRunner { env: Arc::clone(&env), rows: rows.clone(), failures };
         for kind in [JobKind::Continuous, JobKind::Create] {
-            agent.supervise::<Backup>(scope, kind, move |env, claim| {
+            runner.supervise::<Backup>(scope, kind, move |env, claim| {
                 Box::pin(writer::run(env, claim, hook))
             });
         }
-        agent.supervise::<Verify>(scope, JobKind::Verify, |env, claim| {
+        runner.supervise::<Verify>(scope, JobKind::Verify, |env, claim| {
             Box::pin(verification::run(env, claim))
         });
         for kind in [JobKind::Restore, JobKind::DryRun] {
-            agent.supervise::<Restoring>(scope, kind, |env, claim| {
+            runner.supervise::<Restoring>(scope, kind, |env, claim| {
                 Box::pin(super::restore::run(env, claim))
             });
         }
@@ -106,30 +104,7 @@ impl Agent {
         let gateway = context.service().clone();
         let reporter = HoldReporter::new(env, context.peers().clone(), gateway, sender);
         drop(scope.spawn("holding history", reporter.run(long_reads, rows)));
-        Ok(agent)
-    }
-
-    /// Takes the job of a kind whenever no other gateway runs it, until `scope` ends. `work`
-    /// returns when the job is done, and is called again after a failure.
-    pub fn supervise<J: Job>(
-        &self,
-        scope: &Scope,
-        kind: JobKind,
-        work: impl for<'a> Fn(&'a Env, &'a Claim<'a, J>) -> BoxFuture<'a, Result<(), Error>>
-        + Send
-        + Sync
-        + 'static,
-    ) {
-        let failures = self.failures.with_label_values(&[kind.name()]);
-        let env = Arc::clone(&self.env);
-        let jobs = supervise::<J>(env, kind, self.rows.clone(), failures, Box::new(work));
-        drop(scope.spawn("running backup jobs", jobs));
-    }
-
-    /// Returns the parts of the gateway that its jobs use.
-    #[must_use]
-    pub const fn env(&self) -> &Arc<Env> {
-        &self.env
+        Ok((agent, runner))
     }
 
     /// Returns the jobs' rows as they were read last, or none before the first read. Never waits.
@@ -215,6 +190,25 @@ impl Agent {
         let settings = self.env.topology().ok()?.backups().continuous.clone()?;
         let known = self.rows.borrow().clone();
         Some(flush(&self.env, &settings, known, limit).await)
+    }
+
+    /// Stops acknowledging writes, and waits until the backup has the earlier ones. Takes at most
+    /// `limit`. Does nothing and returns `None` if the continuous backup is off.
+    ///
+    /// `close_gate` refuses new writes, and returns true if those in flight end within its argument.
+    pub async fn finish<F: Future<Output = bool>>(
+        &self,
+        limit: Duration,
+        close_gate: impl FnOnce(Duration) -> F,
+    ) -> Option<BackupStopped> {
+        if !self.is_continuous() {
+            return None;
+        }
+        let began = Instant::now();
+        let is_drained = close_gate(limit / 2).await;
+        let flushed = self.flush(limit.saturating_sub(began.elapsed())).await?;
+        // A write that was still in flight may be acknowledged after the upload.
+        Some(BackupStopped { complete: flushed.complete && is_drained, ..flushed })
     }
 
     fn cluster(&self) -> Result<ClusterId, Error> {

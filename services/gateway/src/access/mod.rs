@@ -19,7 +19,7 @@ pub(crate) mod signed_tokens;
 mod tenant;
 mod viewer;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,11 +47,9 @@ pub(crate) use quota::{Charge, Growth, Put, PutKind, Quotas};
 pub(crate) use rate::Purpose;
 pub(crate) use role_check::RoleCheck;
 pub(crate) use sessions::is_session;
-use signed_tokens::SignedTokens;
-pub(crate) use tenant::{MAX_WAITING, OpenWatch, Tenant, TenantId, Tenants, UserLoad};
+use signed_tokens::{DownloadJwks, SignedTokens};
+pub(crate) use tenant::{MAX_WAITING, OpenWatch, Tenant, TenantId, Tenants};
 pub(crate) use viewer::{CallerName, Viewer};
-
-use crate::config::Config;
 
 const NO_SECRET: &str = "authentication would protect nothing, because the cluster has no secret and any caller can pass for \
     one of its services; restart the nodes with --secret-file and --admin-token-file";
@@ -103,6 +101,7 @@ pub(crate) struct Gatekeeper {
     secrets: Secrets,
     openness: Openness,
     role_check: RoleCheck,
+    tenants: Tenants,
 }
 
 impl Gatekeeper {
@@ -110,15 +109,15 @@ impl Gatekeeper {
     pub(crate) fn start(
         context: &Context,
         database: Database,
-        config: &Config,
+        download_jwks: DownloadJwks,
         openness: Openness,
     ) -> Gatekeeper {
-        if config.expects_users {
+        if openness.expects_users {
             warn_while_open(context, &database);
         }
 
         let known = KnownConfig::new(database.layouts());
-        let signed = SignedTokens::start(context.scope(), known.clone(), config.download_jwks);
+        let signed = SignedTokens::start(context.scope(), known.clone(), download_jwks);
         let users = Arc::new(Users::new(signed.clone(), openness));
         let runtime = context.runtime().clone();
         context.on_refused_token({
@@ -157,6 +156,7 @@ impl Gatekeeper {
         Gatekeeper {
             runtime: context.runtime().clone(),
             database,
+            tenants: Tenants::new(context.runtime().clone(), known.clone()),
             config: known,
             users,
             quotas,
@@ -189,6 +189,24 @@ impl Gatekeeper {
 
     pub(crate) fn passwords(&self) -> &Passwords {
         &self.passwords
+    }
+
+    /// Returns the parties that share this gateway.
+    pub(crate) const fn tenants(&self) -> &Tenants {
+        &self.tenants
+    }
+
+    /// Gives a principal that has just been authenticated its tenant.
+    pub(crate) fn assign_tenant(
+        &self,
+        principal: Principal,
+        client: Option<SocketAddr>,
+    ) -> Principal {
+        let tenant = match principal.role() {
+            Role::User(known) => self.tenants.of(Some(known), client),
+            Role::Open | Role::Service | Role::Administrator => self.tenants.of(None, client),
+        };
+        principal.with_tenant(tenant)
     }
 
     /// Checks that users and other credentials would protect anything, and returns the reason if not.

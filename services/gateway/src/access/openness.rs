@@ -29,7 +29,8 @@ pub(crate) struct Openness {
     pub(crate) has_secret: bool,
     /// True if the gateway runs with `--etcd-client-ca`.
     pub(crate) has_client_ca: bool,
-    /// See [`crate::Config::expects_users`].
+    /// True if the node has `--users-file`. Anonymous callers are then refused while the cluster
+    /// checks no users.
     pub(crate) expects_users: bool,
 }
 

@@ -21,7 +21,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::known_config::KnownConfig;
-use crate::config::DownloadJwks;
+
+/// Downloads the document at a JWKS URL, or returns why that failed.
+pub type DownloadJwks = fn(JwksSource) -> BoxFuture<'static, Result<Vec<u8>, String>>;
 
 /// The longest time for which a key stays valid after its provider has withdrawn it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);

@@ -21,7 +21,6 @@ use plinth_types::UserName;
 use tokio::time::{Instant, sleep};
 
 use super::known_config::KnownConfig;
-use super::principal::{Principal, Role};
 use super::rate::{Exceeded, Purpose, RateLimits, Rates};
 
 /// The requests of one tenant that may wait for its rate limits, or for a slot. A Kubernetes API server sends 600 at a time.
@@ -332,15 +331,6 @@ impl Tenants {
         let tenant = found.unwrap_or_else(|| self.add(&known.name));
         tenant.set_limits(&known.user);
         tenant
-    }
-
-    /// Gives a principal that has just been authenticated its tenant.
-    pub(crate) fn assign(&self, principal: Principal, client: Option<SocketAddr>) -> Principal {
-        let tenant = match principal.role() {
-            Role::User(known) => self.of(Some(known), client),
-            Role::Open | Role::Service | Role::Administrator => self.of(None, client),
-        };
-        principal.with_tenant(tenant)
     }
 
     /// Returns the load of every current user that has sent a request.

@@ -20,7 +20,6 @@ use super::samples::{Access, KeyLoad, Samples, Subject};
 use super::slow_log::{SlowLog, millis};
 use super::slowness::{Detector, Slowness};
 use crate::access::{CallerName, Principal};
-use crate::config::Config;
 
 /// The operations whose route does not tell whether they write.
 const TRANSACTIONS: [&str; 4] = ["transaction", "transaction step", "commit", "/v3/kv/txn"];
@@ -93,7 +92,11 @@ impl Drop for InFlight<'_> {
 }
 
 impl Recorder {
-    pub(crate) fn new(context: Context, config: &Config) -> Result<Recorder, MetricError> {
+    pub(crate) fn new(
+        context: Context,
+        threshold: Duration,
+        trace_ui: Option<&str>,
+    ) -> Result<Recorder, MetricError> {
         let slow_requests = context.metrics().counter_vec(
             "gateway_slow_requests_total",
             "Slow requests for data, by the stage that took the most time.",
@@ -112,8 +115,8 @@ impl Recorder {
 
         Ok(Recorder {
             started: Instant::now(),
-            threshold: config.slow_request,
-            trace_ui: config.traces.as_ref().map(|url| url.trim_end_matches('/').to_owned()),
+            threshold,
+            trace_ui: trace_ui.map(|url| url.trim_end_matches('/').to_owned()),
             slow_requests,
             transaction_writes,
             samples: Mutex::default(),

@@ -7,16 +7,17 @@ use futures::FutureExt as _;
 use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
 use plinth_api::diagnosis::{Finding, FindingKind};
-use plinth_backup::{Agent, FullHold, Order, OrderChange, format_time};
+use plinth_backup::{
+    Agent, Destinations, FullHold, JobRunner, Limits, Order, OrderChange, format_time,
+};
 use plinth_client::{Database, Topology};
 use plinth_data::LongReads;
-use plinth_service::{Condition, Context};
+use plinth_service::{Condition, Context, KnownCoordinators};
 use plinth_standby::{StandbyAgent, guard_writer};
 use plinth_telemetry::MetricError;
 
 use super::coordinators::{CHANGE, Coordinators};
 use crate::access::RoleCheck;
-use crate::config::Config;
 use crate::errors::{IMPORT_REMEDY, UNFINISHED_IMPORT};
 use crate::import::row::ImportRow;
 
@@ -25,14 +26,17 @@ pub(super) const BEHIND_MS: u64 = 60_000;
 /// A gap between two timelines is reported for this long.
 const GAP_REPORT_MS: u64 = 3_600_000;
 
+/// Starts the jobs of backups, which change the configuration through `coordinators`. `database`
+/// must be a client for restores.
 pub(crate) fn start_backups(
     context: &Context,
     database: &Database,
-    config: &Config,
+    coordinators: KnownCoordinators,
+    destinations: Arc<dyn Destinations>,
+    limits: Limits,
     long_reads: LongReads,
-) -> Result<Arc<Agent>, MetricError> {
-    let coordinators =
-        Arc::new(Coordinators::new(context.peers().clone(), config.coordinators.clone()));
+) -> Result<(Arc<Agent>, JobRunner), MetricError> {
+    let coordinators = Arc::new(Coordinators::new(context.peers().clone(), coordinators));
     let order: OrderChange = Box::new(move |order| {
         let coordinators = Arc::clone(&coordinators);
         async move {
@@ -51,15 +55,9 @@ pub(crate) fn start_backups(
         }
         .boxed()
     });
-    let agent = Arc::new(Agent::start(
-        context,
-        database,
-        Arc::clone(&config.destinations),
-        config.backup,
-        order,
-        long_reads,
-        guard_writer,
-    )?);
+    let (agent, runner) =
+        Agent::start(context, database, destinations, limits, order, long_reads, guard_writer)?;
+    let agent = Arc::new(agent);
 
     let help = "The age of the continuous backup's newest restorable point, or -1 if there is no such backup";
     let behind = context.metrics().gauge("backup_behind_seconds", help)?;
@@ -70,16 +68,17 @@ pub(crate) fn start_backups(
         behind.set(backup.map_or(-1, |backup| (backup.behind_ms / 1_000) as i64));
         std::future::ready(()).boxed()
     });
-    Ok(agent)
+    Ok((agent, runner))
 }
 
 /// Starts the layer above `backups`, which finishes `role_check` once the gateway may serve.
 pub(crate) fn start_standby(
     context: &Context,
     backups: &Arc<Agent>,
+    runner: &JobRunner,
     role_check: RoleCheck,
 ) -> Result<Arc<StandbyAgent>, MetricError> {
-    let agent = Arc::new(StandbyAgent::start(context, Arc::clone(backups)));
+    let agent = Arc::new(StandbyAgent::start(context, Arc::clone(backups), runner));
     let checking = Arc::clone(&agent);
     drop(context.scope().spawn("looking for a successor", async move {
         checking.confirm_role().await;

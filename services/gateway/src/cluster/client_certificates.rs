@@ -16,7 +16,7 @@ use plinth_api::ErrorCode;
 use plinth_api::client_trust::{CHANGE_CLIENT_TRUST, ChangeClientTrust};
 use plinth_service::Failure;
 use plinth_system_config::{ClientTrust, ClientTrustChange, Stamp, SystemConfig};
-use plinth_tls::{ClientPolicy, CredentialsError, UserAcceptor};
+use plinth_tls::{ClientFiles, ClientPolicy, CredentialsError, UserAcceptor};
 use plinth_types::ServiceRef;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -24,7 +24,15 @@ use tokio::time::{sleep, timeout};
 use super::CHANGE;
 use super::observer::Observer;
 use crate::access::KnownConfig;
-use crate::config::EtcdTls;
+
+/// The TLS of the port for etcd's API.
+#[derive(Clone)]
+pub struct EtcdTls {
+    /// Performs the handshakes. It begins with the policy of `files`.
+    pub acceptor: Arc<UserAcceptor>,
+    /// The files of `--etcd-client-ca` and `--etcd-client-crl`.
+    pub files: ClientFiles,
+}
 
 /// The pause between two reads of the files, and between two reports.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use plinth_api::ErrorCode;
-use plinth_service::Failure;
+use plinth_service::{Failure, SMALL_BODY};
 use tokio::time::{Instant, sleep};
 
+use super::limits::Limits;
 use super::pool::{Claim, Pool};
 use crate::access::{Purpose, Tenant};
-use crate::config::Config;
 
 /// How long the gate stays closed. If the gateway has not stopped by then, it serves writes again.
 const CLOSED_FOR: Duration = Duration::from_secs(15);
@@ -84,15 +84,19 @@ impl From<Refusal> for Failure {
 
 /// The only source of an [`Admission`].
 pub(crate) struct Admissions {
-    config: Config,
+    limits: Limits,
     requests: Pool,
+    /// Divides the server's budget for large request bodies among tenants. The server itself
+    /// enforces only the total.
+    bodies: Pool,
     write_gate: WriteGate,
 }
 
 impl Admissions {
-    pub(super) fn new(config: &Config) -> Admissions {
-        let requests = Pool::new(config.requests);
-        Admissions { config: config.clone(), requests, write_gate: WriteGate::default() }
+    pub(super) fn new(limits: &Limits) -> Admissions {
+        let requests = Pool::new(limits.requests);
+        let bodies = Pool::of_memory(limits.body_bytes);
+        Admissions { limits: *limits, requests, bodies, write_gate: WriteGate::default() }
     }
 
     /// Waits until a request may begin.
@@ -124,7 +128,7 @@ impl Admissions {
         purpose: Purpose,
         timeout: Option<Duration>,
     ) -> Result<(), Failure> {
-        tenant.pace(purpose, self.config.rate_wait(timeout)).await
+        tenant.pace(purpose, self.limits.rate_wait(timeout)).await
     }
 
     /// Waits for a request permit.
@@ -133,10 +137,27 @@ impl Admissions {
         tenant: &Tenant,
         timeout: Option<Duration>,
     ) -> Result<Claim, Failure> {
-        let permit = self.requests.take(tenant, self.config.slot_wait(timeout)).await;
+        let permit = self.requests.take(tenant, self.limits.slot_wait(timeout)).await;
         permit.ok_or_else(|| {
             Failure::new(ErrorCode::Overloaded, "too many requests are in flight at this gateway")
         })
+    }
+
+    /// Makes `claim` cover a request body of `bytes`, unless that is small or exceeds the tenant's share.
+    pub(crate) fn hold_body(
+        &self,
+        claim: &mut Option<Claim>,
+        tenant: &Tenant,
+        bytes: usize,
+    ) -> Result<(), Failure> {
+        if bytes <= SMALL_BODY
+            || claim.get_or_insert_with(|| self.bodies.claim(tenant)).try_grow_to(bytes)
+        {
+            return Ok(());
+        }
+        let limit = self.limits.body_bytes;
+        let detail = format!("the buffer for request bodies ({limit} bytes) is full");
+        Err(Failure::new(ErrorCode::Overloaded, detail))
     }
 
     pub(crate) fn write_gate(&self) -> &WriteGate {

@@ -18,6 +18,7 @@ use super::admission::{Admission, Admissions};
 use super::counts::Counts;
 use super::large_keys::LargeKeys;
 use super::lease_holders::KnownHolders;
+use super::limits::Limits;
 use super::locks::hints::PlaceHints;
 use super::memory::{Reservation, ResponseBudget};
 use super::renewals::Renewals;
@@ -26,7 +27,6 @@ use super::watch::Watches;
 use super::write_queue::{PendingWrite, WriteQueue, WriteSlot};
 use crate::access::{Charge, Gatekeeper, Principal, Purpose};
 use crate::activity::{Access, Recorder, Subject};
-use crate::config::Config;
 use crate::errors::failed;
 use crate::faults;
 
@@ -36,7 +36,7 @@ pub(crate) struct Engine {
     database: Database,
     /// A client that is served on a standby too.
     restorer: Database,
-    deadline: Duration,
+    limits: Limits,
     expiry: LeaseExpiry,
     renewals: Renewals,
     holders: KnownHolders,
@@ -60,36 +60,46 @@ impl Engine {
         restorer: Database,
         gatekeeper: Arc<Gatekeeper>,
         recorder: Arc<Recorder>,
-        config: &Config,
+        limits: &Limits,
     ) -> Engine {
         // A fence may go up between the admission of a request and its commit.
         let database = database.obeying_fences();
 
         forget_outcomes(context.scope(), database.clone());
         Engine {
-            deadline: config.deadline,
+            limits: *limits,
             expiry: expire_leases(context.scope(), database.clone()),
-            renewals: Renewals::start(context.scope(), database.clone(), config.deadline),
+            renewals: Renewals::start(context.scope(), database.clone(), limits.deadline),
             holders: KnownHolders::default(),
             large_keys: LargeKeys::default(),
             watches: Watches::start(
                 context.scope(),
                 database.clone(),
                 Arc::clone(&gatekeeper),
-                config,
+                limits,
             ),
             counts: Counts::default(),
             place_hints: PlaceHints::default(),
-            long_reads: LongReads::new(config.backup.hold_timeout),
+            long_reads: LongReads::new(limits.hold_timeout),
             gatekeeper,
             recorder,
-            responses: ResponseBudget::new(config.answer_bytes),
-            writes: WriteQueue::new(config.deadline),
-            admissions: Admissions::new(config),
+            responses: ResponseBudget::new(limits.answer_bytes),
+            writes: WriteQueue::new(limits.deadline),
+            admissions: Admissions::new(limits),
             context,
             database,
             restorer,
         }
+    }
+
+    /// Returns the limits that the engine was started with.
+    pub(crate) const fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// Returns the time limit of one request to the cluster.
+    pub(crate) const fn deadline(&self) -> Duration {
+        self.limits.deadline
     }
 
     /// Returns the numbers of open watches of the HTTP API and of etcd's.
@@ -173,7 +183,7 @@ impl<'a> Scoped<'a> {
 
     /// Returns the time limit of one request to the cluster.
     pub(crate) fn deadline(&self) -> Duration {
-        self.engine.deadline
+        self.engine.deadline()
     }
 
     pub(crate) fn expiry(&self) -> &'a LeaseExpiry {
@@ -211,17 +221,17 @@ impl<'a> Scoped<'a> {
 
     /// Returns the topology, waiting for it if the gateway has just started.
     pub(crate) async fn topology(&self) -> Result<Arc<Topology>, Failure> {
-        self.engine.gatekeeper.topology(self.engine.deadline).await
+        self.engine.gatekeeper.topology(self.engine.deadline()).await
     }
 
     /// Returns the latest committed version, which needs no grant.
     pub(crate) async fn read_version(&self) -> Result<Version, Failure> {
-        self.engine.database.read_version(self.engine.deadline).await.map_err(failed)
+        self.engine.database.read_version(self.engine.deadline()).await.map_err(failed)
     }
 
     /// Returns the latest committed version with its last change, which is etcd's revision. They need no grant.
     pub(crate) async fn latest_change(&self) -> Result<LatestChange, Failure> {
-        self.engine.database.latest_change(self.engine.deadline).await.map_err(failed)
+        self.engine.database.latest_change(self.engine.deadline()).await.map_err(failed)
     }
 
     pub(crate) fn authorize_writes(
@@ -278,7 +288,7 @@ impl<'a> Scoped<'a> {
     /// Reserves memory for a response with up to `bytes` of keys and values.
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Failure> {
         let mut reservation =
-            self.engine.responses.empty_for(self.principal.tenant(), self.engine.deadline);
+            self.engine.responses.empty_for(self.principal.tenant(), self.engine.deadline());
         reservation.grow_to(bytes).await?;
         Ok(reservation)
     }

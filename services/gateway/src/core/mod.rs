@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `engine` | owns the database, and scopes it to an authenticated caller |
+//! | `limits` | the bounds on the time and the memory of requests |
 //! | `admission` | applies rate limits, bounds the requests in flight, and holds writes back before a stop |
 //! | `view` | checks grants, fences and the start of history for reads, also on a standby |
 //! | `transaction` | checks a transaction's reads, and derives the checks of its commit from its mutations |
@@ -35,6 +36,7 @@ pub(crate) mod lease_list;
 pub(crate) mod lease_query;
 pub(crate) mod lease_requests;
 pub(crate) mod leases;
+pub(crate) mod limits;
 pub(crate) mod locks;
 pub(crate) mod memory;
 pub(crate) mod numbered_leases;
@@ -55,5 +57,3 @@ pub(crate) use plinth_client::{
     KeyUpdate, KeyWrite, LatestChange, Outcome, OutcomeRecord, RowOptions, RowPage, RowRead,
     Topology, Updated, timeline,
 };
-
-pub(crate) use crate::access::UserLoad;

@@ -152,14 +152,14 @@ impl<'a> Manager<'a> {
         if password.len() > PASSWORD_BYTES {
             return Err(Status::PASSWORD_TOO_LONG.into());
         }
-        let passwords = self.call.server().gateway.gatekeeper().passwords();
+        let passwords = self.call.server().gateway.gatekeeper.passwords();
         Ok(passwords.replace(self.call.peer().address.ip(), current, password).await?)
     }
 
     /// Makes a change, and responds once this gateway obeys it, so that a script's next command finds it in force.
     async fn apply(&self, change: AccountChange) -> Changed {
         let (call, server) = (self.call, self.call.server());
-        let (gateway, within) = (&server.gateway, server.gateway.config().deadline);
+        let (gateway, within) = (&server.gateway, server.gateway.engine.deadline());
 
         // Each change invalidates the authorization of all others in flight, so they take turns.
         let turn = server.account_turn.lock().await;
@@ -167,10 +167,10 @@ impl<'a> Manager<'a> {
         call.audit_act();
 
         // The change is durable, so a delay is no reason to report a failure.
-        let _ = gateway.gatekeeper().until_version(version, within).await;
+        let _ = gateway.gatekeeper.until_version(version, within).await;
         drop(turn);
 
-        gateway.backups().send_users(version).await;
+        gateway.observer.backups.send_users(version).await;
         Ok(AuthChangeResponse { header: call.header(0) })
     }
 
@@ -189,7 +189,7 @@ impl<'a> Manager<'a> {
                 access_checksum: Some(config.access_checksum()),
             };
             let endpoint = CHANGE_ACCOUNTS;
-            let sending = gateway.coordinators().order(&endpoint, &order, CHANGE);
+            let sending = gateway.observer.coordinators.order(&endpoint, &order, CHANGE);
             let failure = match call.author().scope(Box::pin(sending)).await {
                 Ok(changed) => return Ok(changed.body.config_version),
                 Err(failure) => failure,
@@ -198,15 +198,15 @@ impl<'a> Manager<'a> {
                 return Err(explain(failure, &topology.live.recorded, change));
             }
 
-            let (newer, within) = (config.config_version.next(), gateway.config().deadline);
-            gateway.gatekeeper().until_version(newer, within).await?;
+            let (newer, within) = (config.config_version.next(), gateway.engine.deadline());
+            gateway.gatekeeper.until_version(newer, within).await?;
         }
     }
 }
 
 /// Refuses a change that would look like protection in a cluster without a secret.
 fn require_secret(call: &Call) -> Result<(), Status> {
-    let protection = call.server().gateway.gatekeeper().check_can_protect();
+    let protection = call.server().gateway.gatekeeper.check_can_protect();
     protection.map_err(|why| Status::new(Code::FailedPrecondition, format!("plinth: {why}")))
 }
 

@@ -50,7 +50,7 @@ pub(super) async fn authenticate(
         return Err(Error::caused(Status::AUTH_FAILED, cause));
     }
 
-    let gatekeeper = call.server().gateway.gatekeeper();
+    let gatekeeper = &call.server().gateway.gatekeeper;
     let status = match gatekeeper.log_in(call.peer().address.ip(), &name, password).await? {
         Login::Session(token) => return respond(token),
         Login::NoPasswordUser => Status::NO_PASSWORD_USER,
@@ -79,7 +79,7 @@ pub(super) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStat
 
 /// Returns false if the caller's client may continue without a token.
 fn needs_login(call: &Call, config: &SystemConfig<ServiceRef>) -> bool {
-    let is_open = call.server().gateway.gatekeeper().openness().serves_anonymous(config);
+    let is_open = call.server().gateway.gatekeeper.openness().serves_anonymous(config);
     config.checks_users() || (!is_open && call.peer().certificate.is_none())
 }
 

@@ -124,7 +124,7 @@ impl Call {
         if let Some(principal) = self.access_guard().admitted() {
             return principal.tenant();
         }
-        let tenants = self.server().gateway.tenants();
+        let tenants = self.server().gateway.gatekeeper.tenants();
         self.0.tenant.get_or_init(|| tenants.of(None, Some(self.peer().address)))
     }
 
@@ -144,7 +144,7 @@ impl Call {
 
     async fn pace(&self, tenant: &Tenant) -> Result<(), Failure> {
         let Some(purpose) = self.unless_throttled(Purpose::Ordinary) else { return Ok(()) };
-        self.server().gateway.engine().admissions().pace(tenant, purpose, self.timeout()).await
+        self.server().gateway.engine.admissions().pace(tenant, purpose, self.timeout()).await
     }
 
     /// Returns `None` for the one step that has waited for its rate limits in advance.
@@ -176,7 +176,7 @@ impl Call {
     }
 
     async fn begin_step(&self, demand: Demand) -> Result<Scoped<'_>, Error> {
-        let engine = self.server().gateway.engine();
+        let engine = &self.server().gateway.engine;
         let admission = engine.admissions().admit(self.tenant(), demand).await?;
         let principal = self.authenticate().await?;
         self.access_guard().admit(&principal);
@@ -185,7 +185,7 @@ impl Call {
 
     /// As [`Call::admit`], with the rule of [`Call::authenticate_monitor`].
     pub(super) async fn admit_monitor(&self) -> Result<Scoped<'_>, Error> {
-        let engine = self.server().gateway.engine();
+        let engine = &self.server().gateway.engine;
         let principal = self.authenticate_monitor().await?;
         let tenant = if principal.tenant().is_user() { principal.tenant() } else { self.tenant() };
         let demand = self.demand(Purpose::Ordinary, Effect::Read);
@@ -201,7 +201,7 @@ impl Call {
             Err(error)
                 if self.peer().certificate.is_some() && error.has_cause(ErrorCode::Forbidden) =>
             {
-                Ok(gateway.gatekeeper().without_grants(gateway.config().deadline).await?)
+                Ok(gateway.gatekeeper.without_grants(gateway.engine.deadline()).await?)
             }
             result => result,
         }
@@ -228,12 +228,12 @@ impl Call {
             return result;
         }
         let principal = self.check_credentials().await?;
-        Ok(self.server().gateway.tenants().assign(principal, Some(self.peer().address)))
+        Ok(self.server().gateway.gatekeeper.assign_tenant(principal, Some(self.peer().address)))
     }
 
     async fn check_credentials(&self) -> Result<Principal, Error> {
         let (server, Inner { peer, identity, .. }) = (self.server(), &*self.0);
-        let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
+        let (gatekeeper, within) = (&server.gateway.gatekeeper, server.gateway.engine.deadline());
         let certificate_name = peer.certificate.as_ref().map(|certificate| &certificate.name);
         if let Some(certificate) = &peer.certificate {
             self.check_certificate(certificate).await?;
@@ -273,7 +273,7 @@ impl Call {
     /// Judges a certificate by the current configuration, which a starting or thawed gateway may have lacked at the handshake.
     async fn check_certificate(&self, certificate: &PeerCertificate) -> Result<(), Error> {
         let stamp = self.topology().await?.live.recorded.stamp();
-        if let Some(certificates) = self.server().gateway.client_certificates() {
+        if let Some(certificates) = self.server().gateway.client_certificates.as_ref() {
             certificates.until_enforced(stamp).await;
         }
 
@@ -295,8 +295,8 @@ impl Call {
             if self.lacks_certificate().await? {
                 return Ok(TokenIdentity::Unchecked(None));
             }
-            let within = gateway.config().deadline;
-            return Ok(gateway.gatekeeper().find_session(token, earlier, within).await?);
+            let within = gateway.engine.deadline();
+            return Ok(gateway.gatekeeper.find_session(token, earlier, within).await?);
         }
 
         let failure = match self.server().shell.identify(token).await {
@@ -317,7 +317,7 @@ impl Call {
     /// Returns true if the call began without a user while none was needed, and one is needed now.
     pub(super) fn needs_login(&self) -> bool {
         let Some(admitted) = self.access_guard().admitted() else { return false };
-        self.server().gateway.gatekeeper().needs_login(admitted)
+        self.server().gateway.gatekeeper.needs_login(admitted)
     }
 
     /// Returns true if this gateway or the cluster has an authority for clients, and the caller has no certificate. etcd then
@@ -361,7 +361,7 @@ impl Call {
     /// Returns the topology, waiting for it if the gateway has just started.
     pub(super) async fn topology(&self) -> Result<Arc<Topology>, Error> {
         let gateway = &self.server().gateway;
-        Ok(gateway.gatekeeper().topology(gateway.config().deadline).await?)
+        Ok(gateway.gatekeeper.topology(gateway.engine.deadline()).await?)
     }
 
     /// Returns the `header` field of a response.
@@ -434,7 +434,7 @@ impl Call {
     }
 
     pub(super) fn context(&self) -> &Context {
-        self.server().gateway.context()
+        &self.server().gateway.context
     }
 }
 

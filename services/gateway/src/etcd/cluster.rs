@@ -20,8 +20,7 @@ use plinth_system_config::{NodeState, Recorded};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, Tag};
 use tokio::time::{Instant, sleep};
 
-use super::call::RAFT_TERM;
-use super::call::{Call, Effect};
+use super::call::{Call, Effect, RAFT_TERM};
 use super::convert::etcd_revision;
 use super::error::Error;
 use super::server::{Server, member_id};
@@ -57,15 +56,16 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     }
     let version = server
         .gateway
-        .readiness()
-        .read_version(server.gateway.config().deadline)
+        .observer
+        .readiness
+        .read_version(server.gateway.engine.deadline())
         .await
         .map_err(failed)?;
-    if server.gateway.imports().is_whole_unfinished(&admission, version).await {
+    if server.gateway.imports.is_whole_unfinished(&admission, version).await {
         status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
 
-    let revision = match server.gateway.standby().last_standby_status() {
+    let revision = match server.gateway.observer.standby.last_standby_status() {
         Some(standby) => {
             status.errors.push("plinth: this cluster is a standby".to_owned());
             standby.point.unwrap_or_default().version
@@ -74,7 +74,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
             .unwrap_or_else(|_| admission.estimated_revision(version)),
     };
 
-    let (members, observer) = (&server.members, server.gateway.observer());
+    let (members, observer) = (&server.members, &server.gateway.observer);
     let (leader, sizes, alarms) =
         join3(members.leader(observer, false), members.sizes(observer, false), alarms(server))
             .await;
@@ -104,7 +104,7 @@ pub(super) async fn member_list(
 ) -> Result<MemberListResponse, Error> {
     let server = call.server();
     let is_public = server.shell.may_observe(Caller::Anonymous, server.listens_at);
-    let may_list = if is_public && server.gateway.readiness().topology().is_none() {
+    let may_list = if is_public && server.gateway.observer.readiness.topology().is_none() {
         true
     } else {
         match call.authenticate_monitor().await {
@@ -154,7 +154,7 @@ async fn move_leadership(call: &Call, node: NodeId) -> Result<(), Error> {
     let (deadline, request) = (Instant::now() + time, MoveLeader { node });
 
     loop {
-        let coordinators = call.server().gateway.coordinators();
+        let coordinators = &call.server().gateway.observer.coordinators;
         let obstacle = match coordinators.order(&MOVE_LEADER, &request, MOVE_ATTEMPT).await {
             Ok(response) if response.body.is_complete => return Ok(()),
             Ok(_) => format!("{} has not won an election", request.node),
@@ -326,7 +326,7 @@ fn describe_stale_copy(
 async fn purge_nodes(call: &Call, recorded: &Recorded, deadline: Instant) -> Result<(), Error> {
     let peers = call.context().peers();
     loop {
-        let nodes = call.server().gateway.coordinators().ask(&NODES).await?;
+        let nodes = call.server().gateway.observer.coordinators.ask(&NODES).await?;
         let reports = nodes.body.nodes;
 
         // A node without a report may have old directories, unless an operator has removed it.
@@ -413,14 +413,14 @@ pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmRes
 /// Returns the full disks while the cluster refuses writes, and no alarm otherwise.
 async fn alarms_that_stop_writes(server: &Server) -> Vec<AlarmMember> {
     let mut alarms = alarms(server).await;
-    let stops_writes = Alarm::stop_writes(&server.members.last_alarms(), server.gateway.observer());
+    let stops_writes = Alarm::stop_writes(&server.members.last_alarms(), &server.gateway.observer);
     alarms.retain(|alarm| stops_writes && alarm.alarm() == AlarmType::NoSpace);
     alarms
 }
 
 /// Returns each alarm once, with the member on its node. On a node without one, the id is derived from the service.
 async fn alarms(server: &Server) -> Vec<AlarmMember> {
-    let raised = server.members.alarms(server.gateway.observer(), server.is_cut_off()).await;
+    let raised = server.members.alarms(&server.gateway.observer, server.is_cut_off()).await;
     if raised.is_empty() {
         return Vec::new();
     }

@@ -125,7 +125,7 @@ async fn admit(method: &Method, call: &Call, head: &Parts) -> Result<Option<Clai
 
     // A browser sends a page's POST to any address without asking the server first, and this port serves no page.
     // Without a secret any token may pass, and a page that has pointed its host name at this address can send one.
-    let has_secret = server.gateway.gatekeeper().openness().has_secret;
+    let has_secret = server.gateway.gatekeeper.openness().has_secret;
     if head.headers.contains_key(header::ORIGIN) && !(call.has_token() && has_secret) {
         let message = "plinth: a web page may not use etcd's API without a token";
         return Err(Status::new(Code::PermissionDenied, message).into());
@@ -143,7 +143,10 @@ async fn admit(method: &Method, call: &Call, head: &Parts) -> Result<Option<Clai
     } else {
         call.identify().await;
         call.throttle_in_advance().await?;
-        server.calls.take(call.tenant(), server.gateway.config().slot_wait(call.timeout())).await
+        server
+            .calls
+            .take(call.tenant(), server.gateway.engine.limits().slot_wait(call.timeout()))
+            .await
     };
     Ok(Some(permit.ok_or(Status::TOO_MANY_REQUESTS)?))
 }
@@ -174,7 +177,7 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
             let label = RequestLabel { operation: method.route, client: Some(call.peer().address) };
             let gateway = &call.server().gateway;
             call.access_guard()
-                .run(gateway.gatekeeper(), gateway.recorder().observe(label, running))
+                .run(&gateway.gatekeeper, gateway.observer.recorder.observe(label, running))
                 .await?
         }
     };
@@ -194,7 +197,7 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
 /// reports it.
 fn reported(call: &Call, error: Error) -> Error {
     let server = call.server();
-    if faults::on_cut_off(server.gateway.context().runtime(), server.is_cut_off()) {
+    if faults::on_cut_off(server.gateway.context.runtime(), server.is_cut_off()) {
         return error;
     }
     error.with_leader()

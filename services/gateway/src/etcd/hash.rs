@@ -53,7 +53,7 @@ pub(super) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashK
     // The history of a quiet cluster may no longer reach back to its last change.
     let revision = requested.unwrap_or(last_change);
     let version = if revision >= last_change { latest } else { revision };
-    let _held = call.server().gateway.engine().long_reads().hold(version);
+    let _held = call.server().gateway.engine.long_reads().hold(version);
 
     // The shards may change meanwhile. That costs only concurrency, since each page is routed again.
     let shards = topology.live.recorded.shards.user_shards();

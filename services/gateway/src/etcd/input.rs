@@ -41,7 +41,11 @@ pub(super) struct BodyMemory {
 
 impl BodyMemory {
     fn hold(&mut self, call: &Call, bytes: usize) -> Result<(), Failure> {
-        call.server().gateway.hold_body(&mut self.claim, call.tenant(), bytes)?;
+        call.server().gateway.engine.admissions().hold_body(
+            &mut self.claim,
+            call.tenant(),
+            bytes,
+        )?;
         self.share.hold(bytes)
     }
 }

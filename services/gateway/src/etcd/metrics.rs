@@ -74,7 +74,7 @@ impl EtcdMetrics {
 
     /// Updates everything that is measured only for a scrape, and returns the text of the sync times.
     async fn update(&self, server: &Server) -> Option<String> {
-        let (context, survey) = (server.gateway.context(), server.survey().await);
+        let (context, survey) = (&server.gateway.context, server.survey().await);
         let (disks, (), ()) = join3(
             disks::collect(context, survey.own_node.as_ref()),
             self.member.update(server, &survey),

@@ -12,6 +12,7 @@
 //! | `hash` | the handlers that compare replicas |
 //! | `call` | a handler's view of its call; the only way to data |
 //! | `server` | the state that all calls share |
+//! | `gateway`, `config` | the lower layers that the calls use, and the port and its limits |
 //! | `convert`, `error`, `patience`, `turns` | map rows and errors, retry during recoveries, and queue contended Txns |
 
 mod accounts;
@@ -19,10 +20,12 @@ mod auth;
 mod authority;
 mod call;
 mod cluster;
+pub(crate) mod config;
 mod convert;
 mod dispatch;
 mod election;
 mod error;
+pub(crate) mod gateway;
 mod hash;
 mod health_checks;
 mod input;

@@ -17,14 +17,14 @@ use plinth_tls::Refusal;
 use tokio::time::Instant;
 
 use super::authority::WithoutAuthority;
+use super::config::EtcdPort;
 use super::dispatch::Dispatcher;
+use super::gateway::EtcdGateway;
 use super::metrics::EtcdMetrics;
 use super::output::Body;
 use super::server::Server;
 use super::websocket::WebSocket;
 use crate::cluster::ClientCertificates;
-use crate::config::EtcdPort;
-use crate::gateway::Gateway;
 
 /// HTTP/2 streams beyond the limits on calls, for probes, waiting calls, refusals, and responses that are still being written.
 const SPARE_STREAMS: usize = 16_384;
@@ -109,22 +109,22 @@ impl Handler for Router {
 
 /// Starts serving etcd's API.
 pub(crate) fn serve(
-    gateway: &Gateway,
+    gateway: &Arc<EtcdGateway>,
     shell: SharedShell,
     port: EtcdPort,
 ) -> Result<EtcdService, MetricError> {
     let metrics = Arc::new(EtcdMetrics::new()?);
-    tracing::info!(url = port.url, settings = ?gateway.config().etcd, "serving etcd's API");
-    let server = Server::start(gateway.clone(), shell, &port);
+    tracing::info!(url = port.url, settings = ?gateway.config, "serving etcd's API");
+    let server = Server::start(Arc::clone(gateway), shell, &port);
 
     let port = Port {
         listener: port.listener,
-        handshake: Some(handshake(gateway.client_certificates().cloned())),
+        handshake: Some(handshake(gateway.client_certificates.clone())),
         settings: settings(&server),
     };
     let calls = Dispatcher::new(Arc::clone(&server), Arc::clone(&metrics));
     let router = Router { server: Arc::clone(&server), metrics, calls };
-    let port = PortServer::start(gateway.context(), port, router);
+    let port = PortServer::start(&gateway.context, port, router);
     Ok(EtcdService { server, port })
 }
 

@@ -63,7 +63,7 @@ pub(super) async fn respond(server: &Server, uri: &Uri) -> Option<Response<Body>
     let health = match uri.path() {
         "/version" => return Some(json_response(StatusCode::OK, &version(server))),
         // Liveness probes ask this way.
-        "/health" if is_serializable() => server.gateway.context().liveness(),
+        "/health" if is_serializable() => server.gateway.context.liveness(),
         "/health" => Box::pin(health(server)).await,
         _ => {
             let checks = select_checks(uri)?;
@@ -158,9 +158,9 @@ fn report(
 impl Check {
     /// Returns the obstacle if the check fails.
     async fn run(self, server: &Server) -> Result<(), String> {
-        let readiness = server.gateway.readiness();
+        let readiness = &server.gateway.observer.readiness;
         match self {
-            Check::Liveness => server.gateway.context().liveness(),
+            Check::Liveness => server.gateway.context.liveness(),
             Check::NoDamage => check_no_damage(server).await,
             Check::NoFatalDamage => match check_no_damage(server).await {
                 Ok(()) => Ok(()),
@@ -182,7 +182,12 @@ impl Check {
 /// Fails if this port refuses requests for keys, although the gateway could read them.
 fn check_keys_are_served(server: &Server) -> Result<(), String> {
     // The native port stays ready during an import, or a load balancer would cut off the import itself.
-    if server.gateway.readiness().topology().is_some_and(|it| it.backups().whole_import().is_some())
+    if server
+        .gateway
+        .observer
+        .readiness
+        .topology()
+        .is_some_and(|it| it.backups().whole_import().is_some())
     {
         return Err(unfinished_import().0.detail);
     }
@@ -190,10 +195,10 @@ fn check_keys_are_served(server: &Server) -> Result<(), String> {
 }
 
 async fn check_no_damage(server: &Server) -> Result<(), String> {
-    let alarms = server.members.alarms(server.gateway.observer(), server.is_cut_off());
+    let alarms = server.members.alarms(&server.gateway.observer, server.is_cut_off());
     let alarms = timeout(ALARM_WAIT, alarms).await.unwrap_or_else(|_| server.members.last_alarms());
 
-    let node = &server.gateway.context().service().node;
+    let node = &server.gateway.context.service().node;
     if alarms.iter().any(|alarm| alarm.kind == AlarmType::Corrupt && alarm.service.node == *node) {
         return Err("alarm activated: CORRUPT".to_owned());
     }

@@ -12,14 +12,14 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::config::{EtcdConfig, EtcdPort};
+use super::gateway::EtcdGateway;
 use super::health_checks::HealthChecks;
 use super::turns::Turns;
 use crate::cluster::{EtcdMembers, EtcdSurvey};
-use crate::config::{EtcdConfig, EtcdPort};
 use crate::core::memory::ResponseBudget;
 use crate::core::pool::Pool;
 use crate::core::shared_messages::SharedMessages;
-use crate::gateway::Gateway;
 
 /// The pause between two probes of the cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
 const SWITCH_TIME: Duration = Duration::from_secs(60);
 
 pub(super) struct Server {
-    pub(super) gateway: Gateway,
+    pub(super) gateway: Arc<EtcdGateway>,
     pub(super) shell: SharedShell,
     pub(super) url: String,
     pub(super) listens_at: IpAddr,
@@ -63,8 +63,12 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn start(gateway: Gateway, shell: SharedShell, port: &EtcdPort) -> Arc<Server> {
-        let (context, config) = (gateway.context(), gateway.config());
+    pub(super) fn start(
+        gateway: Arc<EtcdGateway>,
+        shell: SharedShell,
+        port: &EtcdPort,
+    ) -> Arc<Server> {
+        let (context, limits) = (&gateway.context, gateway.engine.limits());
         let server = Arc::new(Server {
             shell,
             url: port.url.clone(),
@@ -78,12 +82,12 @@ impl Server {
             members: EtcdMembers::default(),
             health_checks: HealthChecks::default(),
             turns: Turns::default(),
-            calls: Pool::new(2 * config.requests),
-            streams: Pool::new(config.etcd.streams),
-            logins: Pool::new(config.requests),
+            calls: Pool::new(2 * limits.requests),
+            streams: Pool::new(gateway.config.streams),
+            logins: Pool::new(limits.requests),
             account_turn: Mutex::default(),
-            events: ResponseBudget::new(config.answer_bytes),
-            small_events: ResponseBudget::for_small_messages(config.answer_bytes / 2),
+            events: ResponseBudget::new(limits.answer_bytes),
+            small_events: ResponseBudget::for_small_messages(limits.answer_bytes / 2),
             shared_events: SharedMessages::default(),
             snapshot_turn: Arc::default(),
             stopping: CancellationToken::new(),
@@ -91,19 +95,19 @@ impl Server {
             last_primary: watch::Sender::new(None),
             gateway,
         });
-        let scope = server.gateway.context().scope();
+        let scope = server.gateway.context.scope();
         drop(scope.spawn("probing the cluster for etcd clients", Arc::clone(&server).probe()));
         drop(scope.spawn("surveying etcd members", Arc::clone(&server).keep_surveying()));
         server
     }
 
     pub(super) fn config(&self) -> &EtcdConfig {
-        &self.gateway.config().etcd
+        &self.gateway.config
     }
 
     /// Returns true if a standby is being promoted, or has only just stopped being the primary.
     pub(super) fn is_switching(&self) -> bool {
-        let topology = self.gateway.readiness().topology();
+        let topology = self.gateway.observer.readiness.topology();
         let standby = topology.as_ref().and_then(|it| it.backups().standby());
         standby.is_none_or(|it| it.promotion.is_some())
             || self.last_primary.borrow().is_some_and(|at| at.elapsed() < SWITCH_TIME)
@@ -121,19 +125,19 @@ impl Server {
     }
 
     pub(super) async fn survey(&self) -> EtcdSurvey {
-        self.members.survey(self.gateway.observer(), self.is_cut_off()).await
+        self.members.survey(&self.gateway.observer, self.is_cut_off()).await
     }
 
     /// A probe waits as long as a request does, so an ordinary recovery does not count as a lost leader.
     async fn probe(self: Arc<Self>) {
         loop {
-            let topology = self.gateway.readiness().topology();
+            let topology = self.gateway.observer.readiness.topology();
             if topology.is_some_and(|it| it.backups().standby().is_none()) {
                 self.last_primary.send_replace(Some(Instant::now()));
             }
 
             let version =
-                self.gateway.readiness().read_version(self.gateway.config().deadline).await;
+                self.gateway.observer.readiness.read_version(self.gateway.engine.deadline()).await;
             let is_cut_off = version.is_err();
             self.is_cut_off
                 .send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);

@@ -35,13 +35,13 @@ use self::skipping::IntactRows;
 use super::call::{Call, Effect, Responses};
 use super::convert::{etcd_key_range, etcd_key_value, etcd_revision};
 use super::error::Error;
+use super::gateway::EtcdGateway;
 use super::patience::patiently;
 use crate::core::RowPage;
 use crate::core::copy::{LeaseClock, LeaseCursor, LeasePage};
 use crate::core::lease_ids::{etcd_lease_id, is_etcd_lease};
 use crate::core::reader::{At, PAGE_ROWS, Reader};
 use crate::errors::IMPORT_REMEDY;
-use crate::gateway::Gateway;
 use crate::import::row::{ImportRow, imported_keys};
 
 /// The memory for sorting. Each API of a gateway makes one snapshot at a time, so no budget counts it.
@@ -87,7 +87,7 @@ pub(super) async fn snapshot(
     principal.may_copy_everything()?;
     let turn = Arc::clone(&call.server().snapshot_turn).lock_owned().await;
 
-    let gateway = call.server().gateway.clone();
+    let gateway = Arc::clone(&call.server().gateway);
     let job = Job { gateway, requester: Requester::Etcd(call.clone()), prefix: Key::default() };
     let Prepared { revision, parts, .. } = make(job, turn).await?;
 
@@ -102,7 +102,7 @@ pub(super) async fn snapshot(
 /// Makes a snapshot of the keys with a prefix once it has the `turn`, and returns the file's bytes. If the exporter
 /// skips damaged keys, a line that names them comes first. A header could not, since the head may be sent before they are known.
 pub(crate) async fn export_snapshot(
-    gateway: Gateway,
+    gateway: Arc<EtcdGateway>,
     exporter: Exporter,
     prefix: Key,
     turn: Arc<Mutex<()>>,
@@ -136,13 +136,13 @@ fn http_failure(error: Error) -> Failure {
 /// Reads everything that the snapshot needs.
 async fn make(job: Job, turn: OwnedMutexGuard<()>) -> Result<Prepared, Error> {
     // Clients would retry a standby's usual refusal without a word.
-    if job.gateway.standby().last_standby_status().is_some() {
+    if job.gateway.observer.standby.last_standby_status().is_some() {
         let why = "plinth: this cluster is a standby; take the snapshot at the primary";
         return Err(Status::new(Code::FailedPrecondition, why).into());
     }
 
     let version = patiently(|| choose_version(&job)).await?;
-    let held = job.gateway.engine().long_reads().hold(version);
+    let held = job.gateway.engine.long_reads().hold(version);
     Box::pin(check_neighbours(&job, version)).await?;
     // etcd lets a watch start at its compacted revision, and the file lacks the deletions of `version`.
     let revision = etcd_revision(version) + 1;
@@ -187,7 +187,7 @@ async fn choose_version(job: &Job) -> Result<Version, Error> {
     // Such a file would look valid, but lack keys and leases.
     let keys = KeyRange::of_prefix(&job.prefix);
     if let Some(ImportRow { id, prefix, .. }) =
-        job.gateway.imports().unfinished(scoped, version).await?
+        job.gateway.imports.unfinished(scoped, version).await?
         && imported_keys(prefix.as_ref()).intersection(&keys).is_some()
     {
         return Err(refusal(&format!("the import {id:?} has not finished; {IMPORT_REMEDY}")));
@@ -224,7 +224,7 @@ fn refusal(detail: &str) -> Error {
 async fn read_accounts(job: &Job) -> Result<Accounts, Error> {
     // The principal must not be older than the configuration, or it could get hashes that it may no longer see.
     let gateway = &job.gateway;
-    let topology = gateway.gatekeeper().topology(gateway.config().deadline).await?;
+    let topology = gateway.gatekeeper.topology(gateway.engine.deadline()).await?;
     let principal = job.authorize().await?.scoped().principal().clone();
     let saver = job.saver(&principal).await?;
 
@@ -232,8 +232,8 @@ async fn read_accounts(job: &Job) -> Result<Accounts, Error> {
     // Switching authentication on for it would lock out clients such as Kubernetes.
     let config = &topology.live.recorded.config;
     let is_protected =
-        config.checks_users() || gateway.gatekeeper().openness().stands_in_for_users(config);
-    let now_ms = gateway.context().runtime().unix_ms();
+        config.checks_users() || gateway.gatekeeper.openness().stands_in_for_users(config);
+    let now_ms = gateway.context.runtime().unix_ms();
     if job.is_whole() {
         return Ok(accounts::translate(&config.users, &config.roles, is_protected, &saver, now_ms));
     }
@@ -299,7 +299,7 @@ async fn read_intact_keys(
 
 /// Reads a page. Compact only hides revisions from clients, so it has no effect here.
 async fn read_keys(job: &Job, range: &KeyRange, version: Version) -> Result<RowPage, Error> {
-    if job.gateway.context().runtime().fault("gateway.slow_snapshot") {
+    if job.gateway.context.runtime().fault("gateway.slow_snapshot") {
         sleep(SLOW_PAGE).await;
     }
 
@@ -383,11 +383,11 @@ struct Spool {
 }
 
 impl Spool {
-    fn new(gateway: &Gateway, revision: i64) -> Spool {
-        let directory = scratch_directory(&gateway.config().directory);
+    fn new(gateway: &EtcdGateway, revision: i64) -> Spool {
+        let directory = scratch_directory(&gateway.directory);
         let scratch = Scratch { directory: directory.clone(), memory_bytes: SORT_BYTES };
         let disk =
-            ScratchDisk { runtime: gateway.context().runtime().clone(), directory, is_used: false };
+            ScratchDisk { runtime: gateway.context.runtime().clone(), directory, is_used: false };
         Spool { builder: Builder::new(revision, disk.runtime.unix_ms(), scratch), disk }
     }
 

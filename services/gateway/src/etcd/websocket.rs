@@ -101,7 +101,7 @@ impl WebSocket {
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
         }
 
-        let scope = server.gateway.context().scope().clone();
+        let scope = server.gateway.context.scope().clone();
         let (requests, body) = mpsc::channel(1);
         let responding = Box::pin(async move {
             check_origin(&server, request.headers_mut()).await;
@@ -140,7 +140,7 @@ async fn check_origin(server: &Server, headers: &mut HeaderMap) {
     let token = token.as_bytes();
     let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
     let has_user = if is_session(token) {
-        let (gatekeeper, within) = (server.gateway.gatekeeper(), server.gateway.config().deadline);
+        let (gatekeeper, within) = (&server.gateway.gatekeeper, server.gateway.engine.deadline());
         matches!(gatekeeper.find_session(token, None, within).await, Ok(TokenIdentity::Proven(..)))
     } else {
         matches!(server.shell.identify(token).await, Ok((_, Some(_))))

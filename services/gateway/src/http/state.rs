@@ -2,19 +2,67 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
+use plinth_api::Target;
+use plinth_api::backup::BackupStopped;
+use plinth_service::{Context, Failure};
 use tokio::sync::{Mutex, Semaphore};
 
 use super::execute::sessions::{Bounds, Sessions};
+use crate::access::Gatekeeper;
+use crate::cluster::{Observer, RejoinProbe};
+use crate::core::Topology;
+use crate::core::engine::Engine;
 use crate::core::memory::ResponseBudget;
-use crate::gateway::Gateway;
+use crate::etcd::gateway::EtcdGateway;
+use crate::import::Imports;
 
-/// A [`Gateway`] with the state that only the HTTP API needs. Cheap to clone.
+/// How long an administrative request waits for a starting gateway to learn the configuration.
+const START: Duration = Duration::from_secs(1);
+
+/// The settings that only the HTTP API needs.
+pub(crate) struct HttpConfig {
+    /// The node's foreman, if the gateway has one.
+    pub(crate) foreman: Option<Target>,
+    /// Where people look at traces. The cluster's page links there.
+    pub(crate) traces: Option<String>,
+    /// The maximum number of connections.
+    pub(crate) connections: usize,
+    /// Interactive transactions that may be open at a time.
+    pub(crate) transactions: usize,
+    /// Bytes of keys and values that all of them together may have written.
+    pub(crate) transaction_bytes: usize,
+}
+
+/// The parts of a gateway that the HTTP API needs.
+pub(crate) struct HttpParts {
+    /// The service's runtime, tasks and peers.
+    pub(crate) context: Context,
+    /// The settings of this API.
+    pub(crate) config: HttpConfig,
+    /// Authenticates callers.
+    pub(crate) gatekeeper: Arc<Gatekeeper>,
+    /// The only way to users' keys.
+    pub(crate) engine: Arc<Engine>,
+    /// Runs the steps of imports.
+    pub(crate) imports: Arc<Imports>,
+    /// The view of the control plane.
+    pub(crate) observer: Arc<Observer>,
+    /// Decides whether the node has rejoined the cluster.
+    pub(crate) rejoin: Arc<RejoinProbe>,
+    /// Makes the snapshots of exports, and has the policy for client certificates.
+    pub(crate) etcd: Arc<EtcdGateway>,
+    /// The URL of etcd's API, if this gateway serves it.
+    pub(crate) etcd_url: Option<String>,
+}
+
+/// The state of all handlers: the [`HttpParts`], and what requests keep between them. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct HttpGateway(Arc<Inner>);
 
 struct Inner {
-    gateway: Gateway,
+    parts: HttpParts,
     sessions: Sessions,
     /// Separate from the engine's budget, so that two gateways that forward to each other cannot deadlock.
     forwarded: ResponseBudget,
@@ -25,16 +73,28 @@ struct Inner {
 }
 
 impl HttpGateway {
-    pub(crate) fn start(gateway: Gateway) -> HttpGateway {
-        let config = gateway.config();
+    /// Returns the state of a gateway that has served no request yet.
+    pub(crate) fn new(parts: HttpParts) -> HttpGateway {
+        let config = &parts.config;
         let bounds = Bounds { transactions: config.transactions, bytes: config.transaction_bytes };
         HttpGateway(Arc::new(Inner {
             sessions: Sessions::new(bounds),
-            forwarded: ResponseBudget::new(config.answer_bytes),
+            forwarded: ResponseBudget::new(parts.engine.limits().answer_bytes),
             activity_reports: Semaphore::new(4),
             export_turn: Arc::default(),
-            gateway,
+            parts,
         }))
+    }
+
+    /// Returns the topology, waiting briefly if the gateway has just started.
+    pub(super) async fn started(&self) -> Result<Arc<Topology>, Failure> {
+        self.gatekeeper.topology(START).await
+    }
+
+    /// Stops acknowledging writes, and waits for at most `limit` until the backup has the earlier ones.
+    pub(super) async fn finish_backup(&self, limit: Duration) -> Option<BackupStopped> {
+        let gate = self.engine.admissions().write_gate();
+        self.observer.backups.finish(limit, |within| gate.close(within)).await
     }
 
     pub(super) fn activity_reports(&self) -> &Semaphore {
@@ -55,9 +115,9 @@ impl HttpGateway {
 }
 
 impl Deref for HttpGateway {
-    type Target = Gateway;
+    type Target = HttpParts;
 
-    fn deref(&self) -> &Gateway {
-        &self.0.gateway
+    fn deref(&self) -> &HttpParts {
+        &self.0.parts
     }
 }

@@ -29,6 +29,7 @@ use plinth_runtime::Scope;
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};
 
+use super::limits::Limits;
 use buffers::Buffers;
 pub(crate) use contact::Contact;
 use contact::ContactMonitor;
@@ -41,7 +42,6 @@ pub(crate) use previous::{PreviousValues, piece_length};
 pub(crate) use range::{Detail, PreviousRows, RangeWatch};
 
 use crate::access::{Gatekeeper, Principal};
-use crate::config::Config;
 use crate::errors::failed;
 
 /// Authorizes and opens watches.
@@ -59,16 +59,16 @@ impl Watches {
         scope: &Scope,
         database: Database,
         gatekeeper: Arc<Gatekeeper>,
-        config: &Config,
+        limits: &Limits,
     ) -> Watches {
-        let buffers = Buffers::new(config.watch_bytes);
+        let buffers = Buffers::new(limits.watch_bytes);
         let contact = ContactMonitor::default();
         drop(scope.spawn("probing watched shards", contact.clone().run(database.clone())));
         let feeds = Arc::new(Feeds::new(scope.clone(), database.clone(), buffers, contact));
-        let permits = WatchPermits::new(Arc::clone(&gatekeeper), config.watches);
-        let grouped_permits = WatchPermits::new(gatekeeper, config.etcd.watches);
+        let permits = WatchPermits::new(Arc::clone(&gatekeeper), limits.watches);
+        let grouped_permits = WatchPermits::new(gatekeeper, limits.grouped_watches);
         let inherited = InheritedWatches::default();
-        Watches { database, deadline: config.deadline, permits, grouped_permits, feeds, inherited }
+        Watches { database, deadline: limits.deadline, permits, grouped_permits, feeds, inherited }
     }
 
     /// Returns the numbers of open watches: those that stand alone, and those in groups.

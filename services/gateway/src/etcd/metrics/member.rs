@@ -59,17 +59,17 @@ impl MemberMetrics {
 
     /// Only one update may run at a time.
     pub(super) async fn update(&self, server: &Server, survey: &EtcdSurvey) {
-        let (members, observer) = (&server.members, server.gateway.observer());
+        let (members, observer) = (&server.members, &server.gateway.observer);
         let is_cut_off = server.is_cut_off();
         let (leader, sizes) =
             join(members.leader(observer, is_cut_off), members.sizes(observer, is_cut_off)).await;
 
-        let own = server.gateway.context().service();
+        let own = server.gateway.context.service();
         self.has_leader.set(i64::from(leader.member.is_some()));
         self.is_leader.set(i64::from(leader.member.as_ref() == Some(own)));
         self.leader_changes.inc_by(leader.changes.saturating_sub(self.leader_changes.get()));
 
-        let (_, watchers) = server.gateway.engine().open_watches();
+        let (_, watchers) = server.gateway.engine.open_watches();
         self.watchers.set(i64::try_from(watchers).unwrap_or(i64::MAX));
 
         // A node that has no data and no space has no quota to compare its size with.

@@ -1,6 +1,7 @@
 //! The keys that a snapshot covers, and the caller for whom it is made.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use plinth_service::Failure;
 use plinth_system_config::{ROOT_USER, user_of_etcd_name};
@@ -12,11 +13,11 @@ use crate::core::admission::Demand;
 use crate::core::copy::Copier;
 use crate::etcd::call::Call;
 use crate::etcd::error::Error;
-use crate::gateway::Gateway;
+use crate::etcd::gateway::EtcdGateway;
 
 /// One snapshot.
 pub(super) struct Job {
-    pub(super) gateway: Gateway,
+    pub(super) gateway: Arc<EtcdGateway>,
     pub(super) requester: Requester,
     /// Empty for a snapshot of the whole cluster.
     pub(super) prefix: Key,
@@ -48,11 +49,11 @@ impl Job {
 
     /// A snapshot may take minutes, so each step checks the caller again.
     pub(super) async fn authorize(&self) -> Result<Copier<'_>, Error> {
-        let engine = self.gateway.engine();
+        let engine = &self.gateway.engine;
         let admission = engine.admissions().admit(&Tenant::NONE, Demand::CONTINUATION).await?;
         let principal = match &self.requester {
             Requester::Etcd(call) => call.authenticate().await?,
-            Requester::Http(exporter) => self.gateway.gatekeeper().refresh(&exporter.principal)?,
+            Requester::Http(exporter) => self.gateway.gatekeeper.refresh(&exporter.principal)?,
         };
         Ok(Copier::new(engine.scoped(admission, principal), &self.prefix)?)
     }
@@ -81,7 +82,7 @@ impl Job {
         let mut token_hash = None;
         if let Some(token) = token {
             let password = String::from_utf8_lossy(token).into_owned();
-            token_hash = Some(self.gateway.gatekeeper().passwords().hash(address, password).await?);
+            token_hash = Some(self.gateway.gatekeeper.passwords().hash(address, password).await?);
         }
         Ok(Saver { name, token_hash, administers: principal.reads_system_keys() })
     }
@@ -90,7 +91,7 @@ impl Job {
     async fn new_root(&self, exporter: &Exporter) -> Result<Saver, Failure> {
         let mut token_hash = None;
         if let Some(password) = exporter.root_password.clone().filter(|it| !it.is_empty()) {
-            let passwords = self.gateway.gatekeeper().passwords();
+            let passwords = self.gateway.gatekeeper.passwords();
             token_hash = Some(passwords.hash(exporter.address, password).await?);
         }
         Ok(Saver { name: ROOT_USER.parse().ok(), token_hash, administers: false })

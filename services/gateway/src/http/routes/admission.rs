@@ -115,13 +115,13 @@ fn find_tenant(
 ) -> Tenant {
     if user.is_none() && matches!(caller, Caller::User | Caller::Anonymous) {
         let credentials = Credentials { caller, user: None, on_behalf_of: None };
-        let within = gateway.config().deadline;
-        let result = gateway.gatekeeper().authenticate(&credentials, within).now_or_never();
+        let within = gateway.engine.deadline();
+        let result = gateway.gatekeeper.authenticate(&credentials, within).now_or_never();
         if let Some(Ok(principal)) = result {
-            return gateway.tenants().assign(principal, client).tenant().clone();
+            return gateway.gatekeeper.assign_tenant(principal, client).tenant().clone();
         }
     }
-    gateway.tenants().of(user, client)
+    gateway.gatekeeper.tenants().of(user, client)
 }
 
 impl Admitted {
@@ -134,7 +134,7 @@ impl Admitted {
         let refuse =
             |failure: Failure| if has_idempotency_key { outcome_unknown(failure) } else { failure };
         if parts.extensions.get::<ExcessConnection>().is_some() {
-            let limit = gateway.config().connections;
+            let limit = gateway.config.connections;
             let detail = format!(
                 "this gateway has reached its limit of {limit} connections; add gateways, or raise --max-connections"
             );
@@ -153,7 +153,7 @@ impl Admitted {
         let purpose = purpose.filter(|_| !is_service);
         let effect = if parts.method.is_safe() { Effect::Read } else { Effect::Write };
         let demand = Demand { purpose, effect, needs_permit: true, timeout: None };
-        let admission = gateway.engine().admissions().admit(&tenant, demand).await;
+        let admission = gateway.engine.admissions().admit(&tenant, demand).await;
         let admission = admission.map_err(|refusal| refuse(refusal.into()))?;
         tenant.charge(body_bytes.unwrap_or(0));
 
@@ -196,7 +196,7 @@ impl Admitted {
     ) -> impl Future<Output = Result<T, Failure>> {
         let label = RequestLabel { operation, client: self.client() };
         self.access_guard
-            .run(self.gateway.gatekeeper(), self.gateway.recorder().observe(label, request))
+            .run(&self.gateway.gatekeeper, self.gateway.observer.recorder.observe(label, request))
     }
 
     /// Authenticates the caller of a parsed request.
@@ -204,10 +204,10 @@ impl Admitted {
         &self,
         request: &(impl Precheck + Sync + ?Sized),
     ) -> Result<Scoped<'_>, Failure> {
-        let gatekeeper = self.gateway.gatekeeper();
+        let gatekeeper = &self.gateway.gatekeeper;
         let refuse =
             |failure| if self.has_idempotency_key { outcome_unknown(failure) } else { failure };
-        let within = self.gateway.config().deadline;
+        let within = self.gateway.engine.deadline();
         let result = if self.arrived.elapsed() < RECENT_CHECK {
             gatekeeper.authenticate(&self.credentials, within).await
         } else {
@@ -222,7 +222,7 @@ impl Admitted {
             principal => principal?,
         };
         self.access_guard.admit(&principal);
-        let engine = self.gateway.engine();
+        let engine = &self.gateway.engine;
         if self.tenant.is_user() {
             let principal = principal.with_tenant(self.tenant.clone());
             return Ok(engine.scoped_within(&self.admission, principal));
@@ -230,7 +230,7 @@ impl Admitted {
 
         // A gateway that has just started or thawed may recognize the user `anonymous` only now. The request must not wait
         // any more, because it holds a permit and would miss a fence that is raised meanwhile.
-        let principal = self.gateway.tenants().assign(principal, self.client);
+        let principal = self.gateway.gatekeeper.assign_tenant(principal, self.client);
         if let Some(purpose) = self.purpose {
             let tenant = principal.tenant();
             engine
@@ -266,6 +266,8 @@ impl Admitted {
         // The body stays in memory while the write waits.
         let mut claim = None;
         self.gateway
+            .engine
+            .admissions()
             .hold_body(&mut claim, tenant, self.body_bytes.unwrap_or(bytes))
             .map_err(refuse)?;
         if let Some(claim) = claim {

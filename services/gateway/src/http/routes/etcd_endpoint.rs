@@ -15,5 +15,5 @@ pub(super) fn routes() -> Routes<HttpGateway> {
 #[utoipa::path(get, path = "/v1/etcd", operation_id = "get_etcd_endpoint", tag = "cluster",
     responses((status = 200, body = EtcdEndpoint)))]
 async fn endpoint(State(gateway): State<HttpGateway>) -> Json<EtcdEndpoint> {
-    Json(EtcdEndpoint { url: gateway.etcd_url().map(str::to_owned) })
+    Json(EtcdEndpoint { url: gateway.etcd_url.clone() })
 }

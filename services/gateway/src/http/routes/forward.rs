@@ -36,7 +36,8 @@ pub(super) async fn forward(
     let _stage = timeline::enter(Stage::Forward);
     let Envelope { method, path_and_query, headers, .. } = envelope;
     // Take the address from the coordinators, so that an id can only lead to a gateway of this cluster.
-    let processes = gateway.coordinators().ask(&coordinator::PROCESSES).await?.body.processes;
+    let processes =
+        gateway.observer.coordinators.ask(&coordinator::PROCESSES).await?.body.processes;
     let name = remote.id().gateway.to_string();
     let row = processes.iter().find(|row| {
         row.service.starts_with("gateway-") && format!("{}@{}", row.service, row.node) == name
@@ -46,7 +47,7 @@ pub(super) async fn forward(
         .method(method)
         .uri(format!("http://{address}{path_and_query}"))
         .header(HEADER_INCARNATION, remote.id().incarnation.to_string())
-        .extension(TimeLimit(gateway.config().deadline + GRACE));
+        .extension(TimeLimit(gateway.engine.deadline() + GRACE));
     if let Some(owner) = remote.owner() {
         request = request.header(ON_BEHALF_OF, owner);
     }
@@ -54,7 +55,7 @@ pub(super) async fn forward(
         request.body(body).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
     request.headers_mut().extend(headers);
     let commits = request.method() == Method::POST && request.uri().path().ends_with("/commit");
-    let sent = gateway.context().transport().clone().oneshot(request).await;
+    let sent = gateway.context.transport().clone().oneshot(request).await;
     let (head, body) = sent.map_err(|error| lost(&error, commits))?.into_parts();
     if head.status == http::StatusCode::CONFLICT
         && serde_json::from_slice::<Problem>(&body)

@@ -109,7 +109,7 @@ async fn run_step(
                 };
                 let gateway = admitted.gateway();
                 let budget = gateway.forwarding_budget().of(admitted.tenant());
-                let reservation = budget.take(max_bytes, gateway.config().deadline).await?;
+                let reservation = budget.take(max_bytes, gateway.engine.deadline()).await?;
                 Ok(respond::until_sent(
                     reservation,
                     forward(gateway, &remote, envelope, body).await?,

@@ -121,7 +121,7 @@ fn parameters() -> Vec<PageParameter> {
 #[utoipa::path(get, path = "/page/settings.json", operation_id = "get_page_settings", tag = "cluster",
     responses((status = 200, body = PageSettings)))]
 async fn settings(State(gateway): State<HttpGateway>) -> Json<PageSettings> {
-    Json(PageSettings { traces: gateway.config().traces.clone(), parameters: parameters() })
+    Json(PageSettings { traces: gateway.config.traces.clone(), parameters: parameters() })
 }
 
 /// Returns a file of the console.

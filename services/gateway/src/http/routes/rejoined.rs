@@ -15,6 +15,6 @@ pub(super) fn routes() -> Routes<HttpGateway> {
 #[utoipa::path(get, path = "/rejoined", operation_id = "rejoined", tag = "process",
     responses((status = 200, body = Nothing)))]
 async fn rejoined(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
-    let result = gateway.rejoin().probe().await;
+    let result = gateway.rejoin.probe().await;
     result.map(|()| Json(Nothing {})).map_err(|it| Failure::new(ErrorCode::NotReady, it))
 }

@@ -1,5 +1,6 @@
 //! Slow requests, and the busiest keys and users. These routes take no request permit, so they work under overload.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -7,12 +8,12 @@ use axum::extract::{FromRequestParts, State};
 use http::request::Parts;
 use plinth_api::activity::{SlowRequests, SlowRequestsQuery, Top, TopQuery};
 use plinth_service::{Caller, Json, KnownUser, Routes};
+use plinth_types::UserName;
 use utoipa_axum::routes;
 
-use super::usage::own_users;
 use crate::access::{Credentials, Viewer};
 use crate::activity::rank;
-use crate::cluster::{ActivityRequest, ClusterActivity, GatewayActivity};
+use crate::cluster::{ActivityRequest, ClusterActivity, GatewayActivity, UserActivity};
 use crate::http::parse::{GetSlowRequests, GetTop, Parsed};
 use crate::http::state::HttpGateway;
 
@@ -32,14 +33,42 @@ impl FromRequestParts<HttpGateway> for Viewer {
     ) -> Result<Viewer, Infallible> {
         let (caller, user) = (Caller::of(&parts.extensions), KnownUser::of(&parts.extensions));
         let credentials = Credentials { caller, user, on_behalf_of: None };
-        let principal = gateway.gatekeeper().authenticate(&credentials, Duration::ZERO).await;
+        let principal = gateway.gatekeeper.authenticate(&credentials, Duration::ZERO).await;
         Ok(principal.as_ref().map_or(Viewer::Unauthenticated, Viewer::of))
     }
 }
 
 pub(super) async fn collect(gateway: &HttpGateway, request: &ActivityRequest) -> ClusterActivity {
     let _permit = gateway.activity_reports().acquire().await;
-    request.ask_cluster(gateway.context(), gateway.recorder(), gateway.coordinators()).await
+    request
+        .ask_cluster(&gateway.context, &gateway.observer.recorder, &gateway.observer.coordinators)
+        .await
+}
+
+/// Returns this gateway's figures for the users that have sent a request to it, or have a quota.
+pub(super) fn own_users(gateway: &HttpGateway) -> BTreeMap<UserName, UserActivity> {
+    let mut users: BTreeMap<UserName, UserActivity> = BTreeMap::new();
+    for (name, load) in gateway.gatekeeper.tenants().loads() {
+        let activity = UserActivity {
+            requests: load.requests,
+            bytes: load.bytes,
+            waited_ms: load.waited_ms,
+            refusals: load.refusals,
+            waiting: load.waiting,
+            watches: load.watches,
+            ..UserActivity::default()
+        };
+        users.insert(name, activity);
+    }
+
+    for (name, quota) in gateway.gatekeeper.quotas().all() {
+        let stored = quota.stored().unwrap_or_default();
+        let activity = users.entry(name).or_default();
+        activity.quota_refusals = quota.refusals();
+        activity.record_bytes = stored.leases;
+        activity.full_bytes = quota.is_full().then_some(stored.total());
+    }
+    users
 }
 
 /// Returns the latest slow requests of all gateways, with the stage that took the time.
@@ -64,7 +93,7 @@ async fn slow_requests(
     requests.sort_by_key(|request| request.age_ms);
     requests.truncate(limit as usize);
 
-    let now = gateway.context().runtime().unix_ms();
+    let now = gateway.context.runtime().unix_ms();
     for request in &mut requests {
         request.unix_ms = now.saturating_sub(request.age_ms);
         request.key.take_if(|key| !viewer.sees_key(key));
@@ -73,7 +102,8 @@ async fn slow_requests(
         }
     }
 
-    let (threshold_ms, redacted) = (gateway.recorder().threshold_ms(), viewer.is_restricted());
+    let (threshold_ms, redacted) =
+        (gateway.observer.recorder.threshold_ms(), viewer.is_restricted());
     Json(SlowRequests { threshold_ms, requests, redacted, gateways: count, missing })
 }
 
@@ -109,9 +139,9 @@ async fn gateway_activity(
     State(gateway): State<HttpGateway>,
     Json(request): Json<ActivityRequest>,
 ) -> Json<GatewayActivity> {
-    let mut activity = request.ask_locally(gateway.context(), gateway.recorder());
-    activity.full_users = gateway.gatekeeper().quotas().count_full();
-    activity.closes_by_default = gateway.gatekeeper().openness().closes_by_default();
+    let mut activity = request.ask_locally(&gateway.context, &gateway.observer.recorder);
+    activity.full_users = gateway.gatekeeper.quotas().count_full();
+    activity.closes_by_default = gateway.gatekeeper.openness().closes_by_default();
     activity.users = request.users.then(|| own_users(&gateway));
     Json(activity)
 }

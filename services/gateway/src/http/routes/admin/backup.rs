@@ -15,7 +15,6 @@ use utoipa_axum::routes;
 
 use crate::access::Credentials;
 use crate::errors::invalid;
-use crate::gateway::Gateway;
 use crate::http::parse::NoBody;
 use crate::http::state::HttpGateway;
 
@@ -44,7 +43,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 }
 
 async fn agent(gateway: &HttpGateway) -> Result<&Agent, Failure> {
-    gateway.started().await.map(|_| gateway.backups())
+    gateway.started().await.map(|_| &*gateway.observer.backups)
 }
 
 pub(super) fn answer<T>(result: Result<T, Error>) -> Answer<T> {
@@ -62,7 +61,7 @@ pub(super) async fn within_limit<T>(read: impl Future<Output = Result<T, Error>>
 /// Asks the gatekeeper whether a caller without credentials could read every key. In doubt, it could not.
 async fn readers(gateway: &HttpGateway) -> Readers {
     let nobody = Credentials { caller: Caller::Anonymous, user: None, on_behalf_of: None };
-    match gateway.gatekeeper().authenticate(&nobody, gateway.config().deadline).await {
+    match gateway.gatekeeper.authenticate(&nobody, gateway.engine.deadline()).await {
         Ok(principal) if principal.may(Permission::Read, &KeyRange::user_keys()).is_ok() => {
             Readers::Anyone
         }
@@ -72,8 +71,8 @@ async fn readers(gateway: &HttpGateway) -> Readers {
 
 /// Returns true if an empty prefix no longer stands for all keys. The commands of release 0.5.0 send one, and must keep
 /// working until the format level is raised.
-pub(super) async fn refuses_empty_prefix(gateway: &Gateway) -> Result<bool, Failure> {
-    let topology = gateway.gatekeeper().topology(gateway.config().deadline).await?;
+pub(super) async fn refuses_empty_prefix(gateway: &HttpGateway) -> Result<bool, Failure> {
+    let topology = gateway.gatekeeper.topology(gateway.engine.deadline()).await?;
     Ok(topology.live.recorded.config.supports(Feature::ClosedByDefault))
 }
 

@@ -52,9 +52,9 @@ async fn forward<Req: Serialize>(
     request: &Req,
 ) -> Answer<CheckStatus> {
     let not_ready = |detail: &str| Failure::new(ErrorCode::NotReady, detail);
-    let director = gateway.coordinators().status(gateway.context().epoch()).await?.director;
+    let director = gateway.observer.coordinators.status(gateway.context.epoch()).await?.director;
     let director = director.ok_or_else(|| not_ready("no director is appointed"))?;
     let target = Target::from(&director.pid);
-    let status = gateway.context().peers().call(&target, endpoint, request, None, TIMEOUT).await;
+    let status = gateway.context.peers().call(&target, endpoint, request, None, TIMEOUT).await;
     status.map(Json).map_err(|error| not_ready(&format!("the director is not available: {error}")))
 }

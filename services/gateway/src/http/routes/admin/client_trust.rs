@@ -27,11 +27,12 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 
 async fn change(gateway: &HttpGateway, change: ClientTrustChange) -> Answer<ClientTrustChanged> {
     let order = ChangeClientTrust { change };
-    let changed = gateway.coordinators().order(&CHANGE_CLIENT_TRUST, &order, CHANGE).await?.body;
+    let changed =
+        gateway.observer.coordinators.order(&CHANGE_CLIENT_TRUST, &order, CHANGE).await?.body;
 
     // The change is durable, even if this gateway is slow to learn of it.
-    _ = gateway.gatekeeper().until_version(changed.config_version, ASK).await;
-    gateway.backups().send_users(changed.config_version).await;
+    _ = gateway.gatekeeper.until_version(changed.config_version, ASK).await;
+    gateway.observer.backups.send_users(changed.config_version).await;
     Ok(Json(changed))
 }
 
@@ -65,8 +66,8 @@ fn checked(gateway: &HttpGateway, texts: &[String]) -> Result<Vec<String>, Failu
     let authorities = ClientPolicy::split_authorities(texts.join("\n").as_bytes())
         .map_err(|error| invalid("authorities", error.to_string()))?;
 
-    gateway.gatekeeper().require_secret()?;
-    let tls = gateway.client_certificates();
+    gateway.gatekeeper.require_secret()?;
+    let tls = gateway.etcd.client_certificates.as_ref();
     let tls = tls.ok_or_else(|| Failure::new(ErrorCode::Unsatisfiable, NO_TLS))?;
     let related = tls.acceptor.check_authorities(&authorities);
     related.map_err(|error| invalid("authorities", error.to_string()))?;

@@ -106,12 +106,12 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 
 /// The live layout: as the appointed director tells it, else as it was last followed.
 async fn live(gateway: &HttpGateway) -> Result<LiveLayout, Failure> {
-    let followed = || gateway.readiness().topology().map(|topology| topology.live.clone());
-    let told = match gateway.coordinators().status(gateway.context().epoch()).await {
+    let followed = || gateway.observer.readiness.topology().map(|topology| topology.live.clone());
+    let told = match gateway.observer.coordinators.status(gateway.context.epoch()).await {
         Ok(coordinator::Status { director: Some(appointed), .. }) => {
             let target = Target::from(&appointed.pid);
             let query = director::LayoutQuery::default();
-            let peers = gateway.context().peers();
+            let peers = gateway.context.peers();
             peers.call(&target, &director::LAYOUT, &query, None, ASK).await.ok()
         }
         Ok(_) | Err(_) => None,
@@ -127,23 +127,23 @@ async fn live(gateway: &HttpGateway) -> Result<LiveLayout, Failure> {
 /// Returns a summary of the cluster and a diagnosis of its problems. Also works during an outage.
 #[utoipa::path(get, path = "/v1/status", operation_id = "get_status", tag = "cluster", responses((status = 200, body = ClusterStatus)))]
 async fn status(State(gateway): State<HttpGateway>, caller: Caller) -> Answer<ClusterStatus> {
-    Ok(Json(caller.view(gateway.observer().status().await)))
+    Ok(Json(caller.view(gateway.observer.status().await)))
 }
 
 async fn get_traffic(gateway: HttpGateway, query: TrafficQuery) -> Answer<Traffic> {
-    let history = &gateway.observer().traffic;
-    let (http_watches, etcd_watches) = gateway.engine().open_watches();
+    let history = &gateway.observer.traffic;
+    let (http_watches, etcd_watches) = gateway.engine.open_watches();
     let watches = (http_watches + etcd_watches) as u64;
     if query.local {
         return Ok(Json(history.local(query.hour, watches)));
     }
-    Ok(Json(history.cluster(gateway.coordinators(), query.hour, watches).await))
+    Ok(Json(history.cluster(&gateway.observer.coordinators, query.hour, watches).await))
 }
 
 /// Returns the nodes' processor time, memory and sync times over the last hour. Also works during an outage.
 #[utoipa::path(get, path = "/v1/resources", operation_id = "get_resources", tag = "cluster", responses((status = 200, body = ResourceHistory)))]
 async fn resources(State(gateway): State<HttpGateway>) -> Json<ResourceHistory> {
-    Json(gateway.observer().resources.history())
+    Json(gateway.observer.resources.history())
 }
 
 /// Returns the configuration, with all parameters. The ETag is its number.
@@ -161,7 +161,8 @@ async fn config(
     caller: Caller,
     asked: HeaderMap,
 ) -> Result<Response, Failure> {
-    let Answered { body, served_by } = gateway.coordinators().ask(&coordinator::CONFIG).await?;
+    let Answered { body, served_by } =
+        gateway.observer.coordinators.ask(&coordinator::CONFIG).await?;
     let tag = body.config_version;
     Ok(tagged(&asked, &tag, served(Answered { body: config_response(caller, body), served_by })))
 }
@@ -173,11 +174,12 @@ async fn patch_config(
     Json(patch): Json<ConfigPatch>,
 ) -> Result<Response, Failure> {
     if patch.parameters.0.get("require_credentials").is_some_and(|value| *value != 0) {
-        gateway.gatekeeper().require_secret()?;
+        gateway.gatekeeper.require_secret()?;
     }
 
     let answer = gateway
-        .coordinators()
+        .observer
+        .coordinators
         .change(&PATCH_CONFIG, query, &Condition::of(&headers)?, &patch)
         .await?;
     Ok(changed(answer.served_by, answer.body))
@@ -193,20 +195,22 @@ async fn raise_format_level(
 
     // Only the gateways know where they listen, so the director cannot check this. This gateway's configuration may lag.
     if Feature::ClosedByDefault.is_in(order.level) {
-        let public = gateway.observer().public_gateways().await;
+        let public = gateway.observer.public_gateways().await;
         if !public.is_empty() {
-            let config = gateway.coordinators().ask(&coordinator::CONFIG).await?.body;
+            let config = gateway.observer.coordinators.ask(&coordinator::CONFIG).await?.body;
             if let Some(detail) = lockout(&config, order.level, &public) {
                 return Err(Failure::new(ErrorCode::Unsatisfiable, detail).with("field", "level"));
             }
         }
     }
 
-    let answer = gateway.coordinators().change(&RAISE_LEVEL, query, &condition, &order).await?;
+    let answer =
+        gateway.observer.coordinators.change(&RAISE_LEVEL, query, &condition, &order).await?;
     if answer.body.state == PatchState::Durable {
         // The caller's next request expects the level's features. The level is durable in any
         // case, so it is no error if this gateway learns of it later.
-        let _ = timeout(LEVEL_ARRIVAL, gateway.readiness().until_level(answer.body.level)).await;
+        let _ =
+            timeout(LEVEL_ARRIVAL, gateway.observer.readiness.until_level(answer.body.level)).await;
     }
     Ok(changed(answer.served_by, answer.body))
 }
@@ -221,7 +225,7 @@ async fn list_recoveries(
     State(gateway): State<HttpGateway>,
     caller: Caller,
 ) -> Result<Response, Failure> {
-    let answer = gateway.coordinators().ask(&coordinator::RECOVERIES).await?;
+    let answer = gateway.observer.coordinators.ask(&coordinator::RECOVERIES).await?;
     Ok(served(answer.map(|recoveries| caller.view(recoveries))))
 }
 
@@ -230,7 +234,12 @@ async fn begin_recovery(
     _: Query<Nothing>,
     Json(request): Json<BeginRecovery>,
 ) -> Result<Response, Failure> {
-    gateway.coordinators().order(&coordinator::BEGIN_RECOVERY, &request, ORDER).await.map(served)
+    gateway
+        .observer
+        .coordinators
+        .order(&coordinator::BEGIN_RECOVERY, &request, ORDER)
+        .await
+        .map(served)
 }
 
 async fn get_recovery_plan(
@@ -238,7 +247,7 @@ async fn get_recovery_plan(
     caller: Caller,
     Query(query): Query<PlanQuery>,
 ) -> Result<Response, Failure> {
-    let coordinators = gateway.coordinators();
+    let coordinators = &gateway.observer.coordinators;
     let answer =
         match coordinators.order(&coordinator::RECOVERY_PLAN_WITHOUT, &query, PLANNING).await {
             Err(failure) if failure.0.code == ErrorCode::NotFound => {
@@ -255,7 +264,7 @@ async fn carry_out_recovery_plan(
     _: Query<Nothing>,
     Json(request): Json<CarryOut>,
 ) -> Result<Response, Failure> {
-    let coordinators = gateway.coordinators();
+    let coordinators = &gateway.observer.coordinators;
     let failure = match coordinators.order(&coordinator::CARRY_OUT, &request, CARRYING_OUT).await {
         Err(failure) if failure.0.code == ErrorCode::NotFound => failure,
         result => return result.map(served),
@@ -264,12 +273,12 @@ async fn carry_out_recovery_plan(
     // Nothing was done, and the plan may have come from another coordinator.
     let mut offers = coordinators.abandonments(PLANNING).await.into_iter();
     let (target, _) = offers.find(|(_, plan)| plan.body.id == request.id).ok_or(failure)?;
-    let peers = gateway.context().peers();
+    let peers = gateway.context.peers();
     Ok(served(peers.answered(&target, &coordinator::CARRY_OUT, &request, CARRYING_OUT).await?))
 }
 
 async fn list_processes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
-    gateway.coordinators().ask(&coordinator::PROCESSES).await.map(served)
+    gateway.observer.coordinators.ask(&coordinator::PROCESSES).await.map(served)
 }
 
 /// Returns the metrics of all services on this gateway's node, in Prometheus' text format.
@@ -278,13 +287,13 @@ async fn list_processes(State(gateway): State<HttpGateway>) -> Result<Response, 
 #[utoipa::path(get, path = "/metrics/node", operation_id = "get_node_metrics", tag = "cluster",
     responses((status = 200, content_type = "text/plain", body = String)))]
 async fn node_metrics(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
-    let Some(foreman) = &gateway.config().foreman else {
+    let Some(foreman) = &gateway.config.foreman else {
         let detail = "this gateway has no foreman; its own metrics are at /metrics";
         return Err(Failure::new(ErrorCode::NotFound, detail));
     };
 
     let limit = METRICS_LIMIT + ASK;
-    let Some(text) = fetch_metrics(gateway.context(), foreman, NODE_METRICS, limit).await else {
+    let Some(text) = fetch_metrics(&gateway.context, foreman, NODE_METRICS, limit).await else {
         let detail = format!("this node's foreman at {} returned no metrics", foreman.address);
         return Err(Failure::new(ErrorCode::NotReady, detail));
     };
@@ -301,24 +310,24 @@ struct TargetGroup {
 /// Returns the addresses of all running services, for Prometheus' HTTP service discovery.
 #[utoipa::path(get, path = "/v1/scrape_targets", operation_id = "list_scrape_targets", tag = "cluster", responses((status = 200, body = Vec<TargetGroup>)))]
 async fn scrape_targets(State(gateway): State<HttpGateway>) -> Answer<Vec<TargetGroup>> {
-    let rows = gateway.coordinators().ask(&coordinator::PROCESSES).await?.body.processes;
+    let rows = gateway.observer.coordinators.ask(&coordinator::PROCESSES).await?.body.processes;
     let targets = rows.iter().map(|row| Target::address(&row.url).address).collect();
     Ok(Json(vec![TargetGroup { targets }]))
 }
 
 async fn get_cluster_health(State(gateway): State<HttpGateway>) -> Response {
-    match gateway.coordinators().ask(&coordinator::HEALTH).await {
+    match gateway.observer.coordinators.ask(&coordinator::HEALTH).await {
         Ok(mut answer) => {
             let health = &mut answer.body;
             if health.may_lose_for_availability.is_some()
-                && let Err(why) = gateway.readiness().serves().await
+                && let Err(why) = gateway.observer.readiness.serves().await
             {
                 health.healthy = false;
                 health.may_lose_for_availability = None;
                 health.reasons.insert(0, format!("this gateway can't serve: {why}"));
             }
             if health.may_lose_for_availability.is_some() {
-                gateway.observer().observe().await.amend(health);
+                gateway.observer.observe().await.amend(health);
             }
             served(answer)
         }

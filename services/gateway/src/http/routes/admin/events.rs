@@ -42,11 +42,12 @@ async fn list_events(
         period.contains(&event.unix_ms) && (kinds.is_empty() || kinds.contains(&&*event.kind))
     };
     if query.cached == Some(true) {
-        return Ok(Json(gateway.observer().events.select(before, limit as usize, matches)));
+        return Ok(Json(gateway.observer.events.select(before, limit as usize, matches)));
     }
 
-    let deadline = gateway.config().deadline;
-    let events = read_events(gateway.readiness(), before, limit as usize, matches, deadline).await;
+    let deadline = gateway.engine.deadline();
+    let events =
+        read_events(&gateway.observer.readiness, before, limit as usize, matches, deadline).await;
     events.map(Json).map_err(failed)
 }
 

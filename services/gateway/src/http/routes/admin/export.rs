@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -20,7 +21,6 @@ use utoipa_axum::routes;
 use super::backup::refuses_empty_prefix;
 use crate::errors::invalid;
 use crate::etcd::{Exporter, export_snapshot};
-use crate::gateway::Gateway;
 use crate::http::routes::admission::Admitted;
 use crate::http::routes::codes::READ;
 use crate::http::state::HttpGateway;
@@ -68,7 +68,7 @@ async fn export(
         skips_damaged: request.skip_damaged,
     };
 
-    let gateway = Gateway::clone(admitted.gateway());
+    let gateway = Arc::clone(&admitted.gateway().etcd);
     let turn = admitted.gateway().export_turn();
     let mut making = Box::pin(export_snapshot(gateway, exporter, prefix, turn));
     let early = timeout(HEAD_TIMEOUT, &mut making).await;

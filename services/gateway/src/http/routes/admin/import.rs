@@ -55,7 +55,7 @@ async fn begin(
     if let Some(prefix) = &prefix {
         check_prefix(prefix)?;
     }
-    let mut importer = admitted.gateway().imports().importer(&scoped, &request.id).await?;
+    let mut importer = admitted.gateway().imports.importer(&scoped, &request.id).await?;
     importer.prefix = prefix;
     let steps = Steps { gateway: admitted.gateway(), importer };
 
@@ -82,11 +82,11 @@ async fn write(
     Json(batch): Json<ImportBatch>,
 ) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let importer = admitted.gateway().imports().importer(&scoped, &batch.id).await?;
+    let importer = admitted.gateway().imports.importer(&scoped, &batch.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
 
     // This gateway may only be late to learn of the fence, so the coordinators decide.
-    if scoped.principal().check_no_import().is_ok() && !steps.gateway.imports().is_prefix_fenced() {
+    if scoped.principal().check_no_import().is_ok() && !steps.gateway.imports.is_prefix_fenced() {
         steps.importer.check_fence(&Box::pin(steps.position()).await?)?;
     }
     let version = steps.importer.write(&batch.keys, &batch.leases).await?;
@@ -101,7 +101,7 @@ async fn finish(
     Json(request): Json<FinishImport>,
 ) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let importer = admitted.gateway().imports().importer(&scoped, &request.id).await?;
+    let importer = admitted.gateway().imports.importer(&scoped, &request.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
     Ok(Json(ImportStep::at(Box::pin(steps.finish(request.revision)).await?)))
 }
@@ -124,7 +124,7 @@ async fn abandon(
     _: NoBody,
 ) -> Answer<ImportStep> {
     let scoped = admitted.authenticate(&()).await?;
-    let importer = admitted.gateway().imports().abandoner(&scoped).await?;
+    let importer = admitted.gateway().imports.abandoner(&scoped).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
     Ok(Json(ImportStep::at(Box::pin(steps.abandon(query.keep_keys)).await?)))
 }
@@ -161,8 +161,8 @@ impl Steps<'_> {
     ) -> Result<Option<AccountsOutcome>, Failure> {
         let keys = self.importer.check(position, request).await;
         let Some(accounts) = &request.accounts else { return keys.map(|()| None) };
-        let gatekeeper = self.gateway.gatekeeper();
-        let topology = gatekeeper.topology(self.gateway.config().deadline).await?;
+        let gatekeeper = &self.gateway.gatekeeper;
+        let topology = gatekeeper.topology(self.gateway.engine.deadline()).await?;
 
         match (keys, Installation::plan(accounts, self.prefix(), &topology, gatekeeper)) {
             (Err(keys), Err(users)) if keys.0.code == ErrorCode::Unsatisfiable => {
@@ -180,7 +180,7 @@ impl Steps<'_> {
         accounts: &ImportedAccounts,
         caller: &Principal,
     ) -> Result<AccountsOutcome, Failure> {
-        let (gatekeeper, within) = (self.gateway.gatekeeper(), self.gateway.config().deadline);
+        let (gatekeeper, within) = (&self.gateway.gatekeeper, self.gateway.engine.deadline());
         loop {
             let topology = gatekeeper.topology(within).await?;
             let config = &topology.live.recorded.config;
@@ -196,10 +196,11 @@ impl Steps<'_> {
 
             // The plan holds only for the users by which it was made.
             let order = ChangeAccounts { change, access_checksum: Some(config.access_checksum()) };
-            let changed = self.gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE).await;
+            let changed =
+                self.gateway.observer.coordinators.order(&CHANGE_ACCOUNTS, &order, CHANGE).await;
             match changed.map(|it| it.body.config_version) {
                 Ok(version) => {
-                    self.gateway.backups().send_users(version).await;
+                    self.gateway.observer.backups.send_users(version).await;
                     return Ok(installation.outcome());
                 }
                 Err(failure) if failure.0.code == ErrorCode::PreconditionFailed => {
@@ -321,7 +322,7 @@ impl Steps<'_> {
         }
 
         let skip = SkipVersions { above: floor };
-        self.gateway.coordinators().order(&SKIP_VERSIONS, &skip, ORDER).await?;
+        self.gateway.observer.coordinators.order(&SKIP_VERSIONS, &skip, ORDER).await?;
         self.importer.wait_for_version(floor).await
     }
 
@@ -334,6 +335,6 @@ impl Steps<'_> {
     }
 
     fn fence(&self) -> ImportFence<'_> {
-        self.gateway.observer().import_fence()
+        self.gateway.observer.import_fence()
     }
 }

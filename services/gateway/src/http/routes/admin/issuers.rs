@@ -27,8 +27,8 @@ async fn change_issuer(
     issuer: Option<Issuer>,
 ) -> Answer<Nothing> {
     let order = ChangeIssuer { name, issuer };
-    let changed = gateway.coordinators().order(&CHANGE_ISSUER, &order, CHANGE).await?.body;
-    gateway.backups().send_users(changed.config_version).await;
+    let changed = gateway.observer.coordinators.order(&CHANGE_ISSUER, &order, CHANGE).await?.body;
+    gateway.observer.backups.send_users(changed.config_version).await;
     Ok(Json(Nothing {}))
 }
 
@@ -37,7 +37,7 @@ async fn change_issuer(
 async fn issuers(State(gateway): State<HttpGateway>) -> Answer<Issuers> {
     let topology = gateway.started().await?;
     let issuers = topology.live.recorded.config.issuers.clone();
-    Ok(Json(Issuers { issuers, keys: gateway.gatekeeper().signed_tokens().reports() }))
+    Ok(Json(Issuers { issuers, keys: gateway.gatekeeper.signed_tokens().reports() }))
 }
 
 /// Adds an issuer or replaces its settings. Every given key must be usable, and a JWKS URL must yield a usable key.
@@ -54,7 +54,7 @@ async fn put(
     _: Query<Nothing>,
     Json(issuer): Json<Issuer>,
 ) -> Answer<KeyReport> {
-    gateway.gatekeeper().require_secret()?;
+    gateway.gatekeeper.require_secret()?;
 
     let configured = KeySet::parse(&issuer.keys);
     configured.check_all_usable().map_err(|why| invalid("keys", why))?;
@@ -65,7 +65,7 @@ async fn put(
     let mut fetched = None;
     if let Some(source) = &issuer.jwks {
         let set = gateway
-            .gatekeeper()
+            .gatekeeper
             .signed_tokens()
             .fetch(source)
             .await
@@ -85,7 +85,7 @@ async fn keep_mappings(gateway: &HttpGateway, name: &str, new: &Issuer) -> Resul
     }
 
     // This gateway's configuration may lag behind the issuer's removal.
-    let config = gateway.coordinators().ask(&coordinator::CONFIG).await?.body;
+    let config = gateway.observer.coordinators.ask(&coordinator::CONFIG).await?.body;
     if config.issuers.get(name).is_some_and(|current| !current.subjects.is_empty()) {
         let detail = "the issuer has mappings, and without them its tokens could name any user; repeat them with --map, \
                       or first run `plinth users issuer remove`";

@@ -5,9 +5,8 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::Response;
 use plinth_api::config::PatchQuery;
-use plinth_api::coordinator;
 use plinth_api::members::{ADD_MEMBER, AddMember, ORDER_MEMBER, OrderMember, REMOVE_MEMBER};
-use plinth_api::{ErrorCode, Target};
+use plinth_api::{ErrorCode, Target, coordinator};
 use plinth_service::{CHANGE_MADE, Failure, Json, LED, Path, Query, Routes, operations};
 use plinth_types::ServiceRef;
 
@@ -45,7 +44,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 }
 
 async fn list_members(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
-    gateway.coordinators().ask(&coordinator::MEMBERS).await.map(served)
+    gateway.observer.coordinators.ask(&coordinator::MEMBERS).await.map(served)
 }
 
 async fn add_member(
@@ -60,7 +59,7 @@ async fn add_member(
         return Err(Failure::new(ErrorCode::InvalidRequest, detail).with("field", "address"));
     }
     let order = OrderMember { service, address: Some(address), dry_run: query.dry_run };
-    gateway.coordinators().order(&ORDER_MEMBER, &order, LIMIT).await.map(served)
+    gateway.observer.coordinators.order(&ORDER_MEMBER, &order, LIMIT).await.map(served)
 }
 
 async fn remove_member(
@@ -70,5 +69,5 @@ async fn remove_member(
     _: NoBody,
 ) -> Result<Response, Failure> {
     let order = OrderMember { service, address: None, dry_run: query.dry_run };
-    gateway.coordinators().order(&ORDER_MEMBER, &order, LIMIT).await.map(served)
+    gateway.observer.coordinators.order(&ORDER_MEMBER, &order, LIMIT).await.map(served)
 }

@@ -2,10 +2,9 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use plinth_api::ErrorCode;
 use plinth_api::config::PatchQuery;
-use plinth_api::coordinator;
 use plinth_api::nodes::{DRAIN_NODE, ORDER_NODE, OrderNode, REMOVE_NODE, USE_NODE_AGAIN};
+use plinth_api::{ErrorCode, coordinator};
 use plinth_service::{Failure, LED, Path, Query, Routes, changed, operations};
 use plinth_system_config::NodeState;
 use plinth_types::NodeId;
@@ -53,7 +52,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 }
 
 async fn list_nodes(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
-    gateway.coordinators().ask(&coordinator::NODES).await.map(served)
+    gateway.observer.coordinators.ask(&coordinator::NODES).await.map(served)
 }
 
 async fn drain_node(
@@ -90,6 +89,6 @@ async fn stand(
     PatchQuery { dry_run }: PatchQuery,
 ) -> Result<Response, Failure> {
     let order = OrderNode { node, standing, dry_run };
-    let answer = gateway.coordinators().order(&ORDER_NODE, &order, CHANGE).await?;
+    let answer = gateway.observer.coordinators.order(&ORDER_NODE, &order, CHANGE).await?;
     Ok(changed(answer.served_by, answer.body))
 }

@@ -41,7 +41,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 }
 
 async fn list_shards(State(gateway): State<HttpGateway>) -> Answer<Shards> {
-    let peers = gateway.context().peers();
+    let peers = gateway.context.peers();
     let list = |director: Target| async move {
         let listed = peers.call(&director, &LIST, &Nothing {}, None, LIST_LIMIT).await;
         listed.map_err(|error| not_ready(&format!("the director is not available: {error}")))
@@ -102,7 +102,7 @@ fn not_ready(detail: &str) -> Failure {
 }
 
 async fn order(gateway: &HttpGateway, change: ShardChange) -> Answer<ShardsChanged> {
-    let (peers, order) = (gateway.context().peers(), &ChangeShards { change });
+    let (peers, order) = (gateway.context.peers(), &ChangeShards { change });
     let send = |director: Target| async move {
         let changed = peers.call(&director, &CHANGE, order, None, CHANGE_LIMIT).await;
         changed.map_err(|error| match error.code() {
@@ -126,11 +126,11 @@ async fn when_ready<T, F: Future<Output = Result<T, Failure>>>(
 ) -> Answer<T> {
     let deadline = Instant::now() + RECOVERY_WAIT;
     loop {
-        let result = match gateway.coordinators().status(gateway.context().epoch()).await?.director
-        {
-            Some(director) => call(Target::from(&director.pid)).await,
-            None => Err(not_ready("no director is appointed")),
-        };
+        let result =
+            match gateway.observer.coordinators.status(gateway.context.epoch()).await?.director {
+                Some(director) => call(Target::from(&director.pid)).await,
+                None => Err(not_ready("no director is appointed")),
+            };
         match result {
             Err(Failure(problem))
                 if problem.code == ErrorCode::NotReady && Instant::now() < deadline =>

@@ -23,13 +23,13 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 }
 
 async fn agent(gateway: &HttpGateway) -> Result<&StandbyAgent, Failure> {
-    gateway.started().await.map(|_| gateway.standby())
+    gateway.started().await.map(|_| &*gateway.observer.standby)
 }
 
 /// Passes like `/readyz`, but only in a primary. A load balancer in front of a primary and its standby uses it.
 #[utoipa::path(get, path = "/primary", operation_id = "is_primary", tag = "process", responses((status = 200, body = Nothing)))]
 async fn primary(State(gateway): State<HttpGateway>) -> Answer<Nothing> {
-    let readiness = gateway.readiness();
+    let readiness = &gateway.observer.readiness;
     let result = readiness.serves_as_primary().await.and_then(|()| readiness.other_checks());
     result.map(|()| Json(Nothing {})).map_err(|it| Failure::new(ErrorCode::NotReady, it))
 }

@@ -1,6 +1,5 @@
 //! Each user's storage and load. These routes take no request permit, so they work under overload.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -14,7 +13,7 @@ use plinth_types::UserName;
 use tokio::time::{Instant, sleep};
 use utoipa_axum::routes;
 
-use super::activity::collect;
+use super::activity::{collect, own_users};
 use crate::cluster::{ActivityRequest, ClusterActivity, ReportPair, UserActivity, sum_usage};
 use crate::http::state::HttpGateway;
 
@@ -25,32 +24,6 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
     Routes::new()
         .administrator(routes!(usage).fails(&[ErrorCode::NotReady]))
         .administrator(routes!(usage_metrics).fails(&[ErrorCode::NotReady]))
-}
-
-/// Returns this gateway's figures for the users that have sent a request to it, or have a quota.
-pub(super) fn own_users(gateway: &HttpGateway) -> BTreeMap<UserName, UserActivity> {
-    let mut users: BTreeMap<UserName, UserActivity> = BTreeMap::new();
-    for (name, load) in gateway.user_loads() {
-        let activity = UserActivity {
-            requests: load.requests,
-            bytes: load.bytes,
-            waited_ms: load.waited_ms,
-            refusals: load.refusals,
-            waiting: load.waiting,
-            watches: load.watches,
-            ..UserActivity::default()
-        };
-        users.insert(name, activity);
-    }
-
-    for (name, quota) in gateway.gatekeeper().quotas().all() {
-        let stored = quota.stored().unwrap_or_default();
-        let activity = users.entry(name).or_default();
-        activity.quota_refusals = quota.refusals();
-        activity.record_bytes = stored.leases;
-        activity.full_bytes = quota.is_full().then_some(stored.total());
-    }
-    users
 }
 
 /// Asks all gateways for their users' figures.
@@ -81,7 +54,7 @@ async fn collect_twice(gateway: &HttpGateway) -> (ClusterActivity, ClusterActivi
 async fn usage(State(gateway): State<HttpGateway>) -> Answer<UsageReport> {
     let topology = gateway.started().await?;
     let config = &topology.live.recorded.config;
-    let estimates = gateway.gatekeeper().quotas().estimate_all(config);
+    let estimates = gateway.gatekeeper.quotas().estimate_all(config);
     let (estimates, (before, after, interval)) = join(estimates, collect_twice(&gateway)).await;
 
     let mut pairs = Vec::new();
@@ -112,7 +85,7 @@ async fn usage(State(gateway): State<HttpGateway>) -> Answer<UsageReport> {
 async fn usage_metrics(State(gateway): State<HttpGateway>) -> Result<Response, Failure> {
     let topology = gateway.started().await?;
     let config = &topology.live.recorded.config;
-    let estimates = gateway.gatekeeper().quotas().estimate_all(config).await;
+    let estimates = gateway.gatekeeper.quotas().estimate_all(config).await;
     let activities = own_users(&gateway);
 
     let mut users = Vec::new();
@@ -123,7 +96,7 @@ async fn usage_metrics(State(gateway): State<HttpGateway>) -> Result<Response, F
         users.push(UserFigures { name, activity, stored_bytes, quota_bytes });
     }
 
-    let text = Metrics::new(gateway.context().service())
+    let text = Metrics::new(gateway.context.service())
         .and_then(|metrics| render(&metrics, &users))
         .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
     Ok(metrics_response(text).into_response())

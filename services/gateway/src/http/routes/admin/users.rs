@@ -34,7 +34,7 @@ async fn change_user(
     change: UserChange,
 ) -> Result<Option<ListedUser>, Failure> {
     if matches!(change, UserChange::Add(_)) {
-        gateway.gatekeeper().require_secret()?;
+        gateway.gatekeeper.require_secret()?;
     }
 
     // A cluster is closed before it loses a user, and after it has got one.
@@ -44,12 +44,12 @@ async fn change_user(
         set_switch(gateway, true).await?;
     }
     let order = ChangeUser { name, change };
-    let changed = gateway.coordinators().order(&CHANGE_USER, &order, CHANGE).await?.body;
+    let changed = gateway.observer.coordinators.order(&CHANGE_USER, &order, CHANGE).await?.body;
     if needs_switch && !is_removal {
         set_switch(gateway, true).await?;
     }
 
-    gateway.backups().send_users(changed.config_version).await;
+    gateway.observer.backups.send_users(changed.config_version).await;
     Ok(changed.user)
 }
 
@@ -62,13 +62,13 @@ async fn needs_explicit_switch(
 ) -> Result<bool, Failure> {
     let is_current = |it: Arc<Topology>| it.live.recorded.config.supports(Feature::ClosedByDefault);
     if !matches!(change, UserChange::Add(_) | UserChange::Remove)
-        || gateway.readiness().topology().is_some_and(is_current)
+        || gateway.observer.readiness.topology().is_some_and(is_current)
     {
         return Ok(false);
     }
 
     // This gateway's configuration may lag.
-    let config = gateway.coordinators().ask(&coordinator::CONFIG).await?.body;
+    let config = gateway.observer.coordinators.ask(&coordinator::CONFIG).await?.body;
     if config.supports(Feature::ClosedByDefault) {
         return Ok(false);
     }
@@ -90,10 +90,10 @@ async fn set_switch(gateway: &HttpGateway, is_on: bool) -> Result<ConfigVersion,
         false => AccountChange::Disable,
     };
     let order = ChangeAccounts { change, access_checksum: None };
-    let changed = gateway.coordinators().order(&CHANGE_ACCOUNTS, &order, CHANGE).await?.body;
+    let changed = gateway.observer.coordinators.order(&CHANGE_ACCOUNTS, &order, CHANGE).await?.body;
 
     // The change is durable, even if this gateway is slow to learn of it.
-    _ = gateway.gatekeeper().until_version(changed.config_version, ASK).await;
+    _ = gateway.gatekeeper.until_version(changed.config_version, ASK).await;
     Ok(changed.config_version)
 }
 
@@ -106,7 +106,7 @@ fn gone(user: Option<ListedUser>) -> Result<ListedUser, Failure> {
 async fn users(State(gateway): State<HttpGateway>) -> Answer<ListedUsers> {
     let topology = gateway.started().await?;
     let recorded = &topology.live.recorded;
-    let serves_anonymous = gateway.gatekeeper().openness().serves_anonymous(&recorded.config);
+    let serves_anonymous = gateway.gatekeeper.openness().serves_anonymous(&recorded.config);
     Ok(Json(ListedUsers::of(recorded, serves_anonymous)))
 }
 
@@ -123,11 +123,11 @@ async fn switch(
     Json(position): Json<AuthenticationSwitch>,
 ) -> Answer<AuthenticationSwitch> {
     if position.enabled {
-        gateway.gatekeeper().require_secret()?;
+        gateway.gatekeeper.require_secret()?;
     }
 
     let version = set_switch(&gateway, position.enabled).await?;
-    gateway.backups().send_users(version).await;
+    gateway.observer.backups.send_users(version).await;
     Ok(Json(position))
 }
 
@@ -142,7 +142,7 @@ async fn add(
     _: Query<Nothing>,
     Json(new): Json<NewUser>,
 ) -> Answer<UserToken> {
-    let (token, hash) = new_token(gateway.context().runtime());
+    let (token, hash) = new_token(gateway.context.runtime());
     let is_anonymous = new.name.as_str() == ANONYMOUS;
 
     // The director chooses the salt.
@@ -218,7 +218,7 @@ async fn renew(
         let detail = "anonymous stands for callers without a token, and has none";
         return Err(Failure::new(ErrorCode::Unsatisfiable, detail));
     }
-    let (token, hash) = new_token(gateway.context().runtime());
+    let (token, hash) = new_token(gateway.context.runtime());
     let change = UserChange::Token { hash, keep_last };
     let user = gone(change_user(&gateway, name, change).await?)?;
     Ok(Json(UserToken { user, token: Some(token) }))
