@@ -8,7 +8,7 @@ use futures::TryStreamExt as _;
 use plinth_backup::Error;
 use plinth_backup::format::Entry;
 use plinth_backup::jobs::{exact_mutation, keep_last_writes, pack, unpack};
-use plinth_data::view;
+use plinth_data::standby;
 use plinth_system_config::backup::Point;
 use plinth_types::{Key, Mutation};
 
@@ -140,7 +140,7 @@ pub(crate) async fn staged(holder: &Holder<'_>, mut progress: Staged) -> Result<
             });
             return finish.await;
         }
-        mutations.push(view::hold());
+        mutations.push(standby::hold());
         holder.commit(mutations, |job| job.phase = Phase::Applying(progress.clone())).await?;
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plinth_backup::jobs::{Claim, Config, Env};
 use plinth_backup::{Error, Store};
-use plinth_data::view;
+use plinth_data::standby;
 use plinth_system_config::backup::{BackupChange, Fence, Restore, Standby, StandbyChange};
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation};
 
@@ -116,6 +116,6 @@ impl<'a> Holder<'a> {
             (job.phase, job.state, job.log, job.staged) = (Phase::Following, None, None, 0);
             job.loss_floor = loss_floor;
         };
-        self.commit(vec![clear_staged(), view::remove()], forget).await
+        self.commit(vec![clear_staged(), standby::remove()], forget).await
     }
 }

@@ -31,7 +31,7 @@
 //! | key below `\xff/backup/` | value |
 //! |---|---|
 //! | `job/standby` | the standby's progress; the operator's requests are in the configuration's fence |
-//! | `standby/view` | the state of the primary that the keys have, for [readers](plinth_data::view) |
+//! | `standby/view` | the state of the primary that the keys have, for [readers](plinth_data::standby) |
 //! | `standby/staged/` | the entries of a change that is too large for one commit |
 //! | `changed/` | the [summaries of changed keys](plinth_data::changed_keys) |
 //!

@@ -6,8 +6,8 @@ use futures::future::join;
 use plinth_backup::jobs::{Claim, Config, WITHIN, marker_of_cluster, undo_restore};
 use plinth_backup::{Error, Store, version_floor};
 use plinth_client::StoredClock;
+use plinth_data::standby;
 use plinth_data::undo::Marker;
-use plinth_data::view;
 use plinth_system_config::backup::{Point, Promoted, Promotion, StandbyChange, Tenure};
 use plinth_types::Version;
 use tokio::time::timeout;
@@ -243,7 +243,7 @@ async fn begin_opening(
         (job.phase, job.staged) = (Phase::Opening(floor), 0);
         job.received = received;
     };
-    holder.commit(vec![clear_staged(), view::hold()], open).await
+    holder.commit(vec![clear_staged(), standby::hold()], open).await
 }
 
 /// Raises the version, and makes the cluster the primary.
@@ -358,7 +358,7 @@ pub(crate) async fn finish(claim: &Claim<'_, StandbyJob>, config: &Config) -> Re
     }
 
     let origin = config.backups.origin.clone();
-    let done = claim.commit(vec![view::remove()], |record| {
+    let done = claim.commit(vec![standby::remove()], |record| {
         record.job.phase = Phase::Done;
         record.job.origin = origin.map(Box::new);
     });

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::standby::{StandbyState, StandbyStatus};
 use plinth_backup::jobs::{Config, Job, JobKind, Record, Rows, Undoing};
-use plinth_data::view;
+use plinth_data::standby;
 use plinth_system_config::Stamp;
 use plinth_system_config::backup::{Backups, Fence, Origin, Point, Restore, Standby, Tenure};
 use plinth_types::{ClusterId, ConfigVersion, Key, Mutation, Version};
@@ -43,7 +43,7 @@ pub(crate) struct PrimaryState {
 impl PrimaryState {
     /// Returns the mutation that lets readers see the keys as this state.
     pub(crate) fn show(self) -> Mutation {
-        view::show(self.point.version, self.unchanged_since)
+        standby::show(self.point.version, self.unchanged_since)
     }
 }
 
@@ -296,14 +296,14 @@ mod tests {
 
     #[test]
     fn readers_find_the_primary_in_the_row_of_the_job() {
-        assert_eq!(view::job_key(), JobKind::Standby.key());
+        assert_eq!(standby::job_key(), JobKind::Standby.key());
 
         let stored =
             include_bytes!("../../../libs/system-config/tests/golden/config-level-22.json");
         let config: Config = decode_stored(stored).unwrap();
         let mut record = Record::new(StandbyJob::pending(JobKind::Standby, &config, None).unwrap());
         let shown = |record: &Record<StandbyJob>| {
-            view::shown_cluster(&serde_json::to_vec(record).unwrap().into())
+            standby::shown_cluster(&serde_json::to_vec(record).unwrap().into())
         };
         assert_eq!(shown(&record), None);
 

@@ -4,14 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_access::signed_tokens::DownloadJwks;
 use plinth_api::Target;
 use plinth_backup::{Destinations, MemoryBucket};
+use plinth_data::limits::Limits;
+use plinth_etcd_api::config::EtcdConfig;
+use plinth_http_api::state::HttpConfig;
 use plinth_service::{BODY_BUDGET, KnownCoordinators, PortSettings};
-
-use crate::access::signed_tokens::DownloadJwks;
-use crate::core::limits::Limits;
-use crate::etcd::config::EtcdConfig;
-use crate::http::state::HttpConfig;
 
 /// A gateway's configuration.
 #[derive(Clone, Debug)]

@@ -4,24 +4,27 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plinth_access::activity::Recorder;
+use plinth_access::gatekeeper::Gatekeeper;
+use plinth_access::openness::Openness;
 use plinth_api::backup::BackupStopped;
 use plinth_backup::Agent;
 use plinth_client::Database;
+use plinth_data::engine::Engine;
+use plinth_etcd_api::config::EtcdPort;
+use plinth_etcd_api::gateway::EtcdGateway;
+use plinth_http_api::state::{HttpGateway, HttpParts};
+use plinth_import::Imports;
 use plinth_service::Context;
+use plinth_status::backups::{start_backups, start_standby};
+use plinth_status::client_certificates::ClientCertificates;
+use plinth_status::foreman_contact::ForemanContact;
+use plinth_status::readiness::Readiness;
+use plinth_status::rejoin::RejoinProbe;
+use plinth_status::start::start_observer;
 use plinth_telemetry::MetricError;
 
-use crate::access::{Gatekeeper, Openness};
-use crate::activity::Recorder;
-use crate::cluster::{
-    ClientCertificates, ForemanContact, Readiness, RejoinProbe, start_backups, start_observer,
-    start_standby,
-};
 use crate::config::Config;
-use crate::core::engine::Engine;
-use crate::etcd::config::EtcdPort;
-use crate::etcd::gateway::EtcdGateway;
-use crate::http::state::{HttpGateway, HttpParts};
-use crate::import::Imports;
 
 /// How long an exiting gateway waits for the backup. Its foreman keeps the node's other workers running a little longer.
 const ON_EXIT: Duration = Duration::from_millis(1_500);

@@ -1,68 +1,62 @@
-//! The gateway: the public API.
+//! The gateway: the service that runs the public APIs.
 //!
 //! A gateway's only state is the interactive transactions begun at it, so a client may use any gateway of a cluster.
 //! Reads are strictly serializable unless the caller asks for less. A write is answered once it is committed, and
-//! takes effect once however often the gateway retries it.
+//! takes effect once however often the gateway retries it. Requests, watches, transactions and buffers are bounded
+//! by [`Config`].
 //!
 //! # Layers
 //!
-//! Both ports use the server of `plinth_service`. Each layer imports only from those below it.
+//! The features are crates in `layers/`, and this crate only assembles them. Each uses only those
+//! before it:
 //!
-//! | modules | own |
+//! | layer | job |
 //! |---|---|
-//! | `http`; `etcd` | the two front ends: their messages, planners and handlers. Neither imports the other. |
-//! | `usage` | the metrics of connections, watches and leases |
-//! | `gateway` | the state that the front ends share |
-//! | `cluster` | the view of the control plane |
-//! | `import` | the rows and steps of an import of etcd |
-//! | `core` | admission, checked reads and transactions, the memory of responses, leases and watches |
-//! | `activity` | the record of slow requests, and of busy keys and users |
-//! | `access` | authentication, passwords, grants, quotas, tenants and their limits |
-//! | `faults` | the deliberate bugs of the simulation |
+//! | [`plinth_access`] | callers, grants, rates and quotas, and the record of their activity |
+//! | [`plinth_data`] | admission, checked reads and transactions, leases, locks and watches |
+//! | [`plinth_backup`] | backups and restores |
+//! | `plinth_standby` | standby clusters |
+//! | [`plinth_import`] | the import of etcd |
+//! | [`plinth_status`] | status, findings and readiness |
+//! | [`plinth_etcd_api`] | etcd's API |
+//! | [`plinth_http_api`] | the HTTP API and the cluster's page |
 //!
-//! Each rule is enforced in one place. A front end reaches data only through a `Scoped`, which requires an `Admission`
-//! from `core::admission` and a `Principal` from `access`. It reads through a `View`, and writes through a
-//! `Transaction` whose commit checks its own mutations. No front end names `plinth_client`.
-//! Requests, watches, transactions and buffers are bounded by [`Config`].
+//! | module | job |
+//! |---|---|
+//! | `config` | the settings, and each layer's part of them |
+//! | `gateway` | starts the layers |
+//! | `usage` | the metrics of connections, watches and leases |
 //!
 //! # The path of a put and its event
 //!
 //! One client watches the prefix `jobs/` through etcd's API. Another sends `PUT /v1/keys/jobs/1`.
 //!
-//! | step | module |
+//! | step | layers |
 //! |---|---|
-//! | The watch is authorized. If it begins in the past, it reads the history together with other such watches. Then it joins its shard's feed, which keeps one request waiting at a storage. | `etcd::watch`, `core::watch` |
-//! | The put waits for its user's rate limits, takes a request permit from its tenant's share, and is parsed into a plan. Its token is exchanged for a `Scoped`. | `http::routes`, `http::parse`, `access` |
-//! | The plan's keys are authorized. It is committed, and retried after a conflict or a recovery. The writer gets its response. | `http::execute`, `http::respond` |
-//! | Meanwhile the storage has sent the change. Once it is known to be committed, the feed stores it once and wakes the watches whose ranges contain the key. | `core::watch` |
-//! | The watch's stream encodes the event. A large one holds a reservation until the server has written its last byte. | `etcd::watch`, `etcd::output`, `core::memory` |
+//! | The watch is authorized. If it begins in the past, it reads the history together with other such watches. Then it joins its shard's feed, which keeps one request waiting at a storage. | `etcd-api`, `data` |
+//! | The put waits for its user's rate limits, takes a request permit from its tenant's share, and is parsed into a plan. Its token is exchanged for a `Scoped`. | `http-api`, `access`, `data` |
+//! | The plan's keys are authorized. It is committed, and retried after a conflict or a recovery. The writer gets its response. | `http-api`, `data` |
+//! | Meanwhile the storage has sent the change. Once it is known to be committed, the feed stores it once and wakes the watches whose ranges contain the key. | `data` |
+//! | The watch's stream encodes the event. A large one holds a reservation until the server has written its last byte. | `etcd-api`, `data` |
 
-mod access;
-mod activity;
-mod cluster;
 mod config;
-mod core;
-mod errors;
-mod etcd;
-mod faults;
 mod gateway;
-mod http;
-mod import;
 mod usage;
 
-pub use access::signed_tokens::DownloadJwks;
-pub use access::token_hash;
-pub use cluster::EtcdTls;
 pub use config::Config;
-pub use etcd::config::{EtcdConfig, EtcdPort};
-pub use etcd::etcd_routes;
-pub use http::routes::openapi;
+pub use plinth_access::authenticate::token_hash;
+pub use plinth_access::signed_tokens::DownloadJwks;
+pub use plinth_etcd_api::config::{EtcdConfig, EtcdPort};
+pub use plinth_etcd_api::etcd_routes;
+pub use plinth_http_api::routes::openapi;
+pub use plinth_status::client_certificates::EtcdTls;
 
 use std::sync::Arc;
 
 use futures::future::join;
 use plinth_client::Database;
 use plinth_service::{Exit, Host, Serving, SharedShell, announce};
+use plinth_status::foreman_contact::ForemanContact;
 
 /// Serves until it is asked to stop.
 pub fn serve(host: Host, config: Config) -> Serving {
@@ -84,10 +78,11 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
     if let Some(responses) = &responses {
         config.coordinators = config.coordinators.with_news(responses.clone());
     }
-    let foreman =
-        config.foreman.clone().zip(responses).map(|(foreman, responses)| {
-            cluster::ForemanContact::start(&context, foreman, responses)
-        });
+    let foreman = config
+        .foreman
+        .clone()
+        .zip(responses)
+        .map(|(foreman, responses)| ForemanContact::start(&context, foreman, responses));
     let database = Database::new(
         context.runtime(),
         context.scope(),
@@ -107,13 +102,15 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
         Ok(gateway) => Arc::new(gateway),
         Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
     };
-    let routes = http::routes::shared_routes().clone().with_state(gateway.http.clone());
+    let routes = plinth_http_api::routes::shared_routes().clone().with_state(gateway.http.clone());
     let main = |shell: SharedShell| async move {
-        let etcd =
-            match etcd.map(|port| etcd::serve(&gateway.etcd, shell.clone(), port)).transpose() {
-                Ok(etcd) => etcd,
-                Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
-            };
+        let etcd = match etcd
+            .map(|port| plinth_etcd_api::serve(&gateway.etcd, shell.clone(), port))
+            .transpose()
+        {
+            Ok(etcd) => etcd,
+            Err(error) => return Exit::failure(format!("cannot register metrics: {error}")),
+        };
         let etcd_connections = etcd.as_ref().map(|etcd| etcd.connection_counter());
         let _usage =
             usage::UsageMetrics::export(&gateway, database.clone(), shell, etcd_connections)

@@ -22,7 +22,7 @@ const EXPORTERS: [(&str, &str); 4] = [
 ];
 
 /// The modules whose metrics have etcd's names, without a prefix.
-const ETCD_METRICS: &str = "services/gateway/src/etcd/metrics";
+const ETCD_METRICS: &str = "layers/etcd-api/src/metrics";
 
 /// Returns the table, sorted by name.
 pub(super) fn table(root: &Path) -> anyhow::Result<String> {

@@ -1,0 +1,68 @@
+//! Grants leases with an idempotency key, and checks the leases of a plan.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use plinth_api::ErrorCode;
+use plinth_api::gateway::Action;
+use plinth_api::leases::{KeyLease, LeaseAnswer, Ttl};
+use plinth_data::engine::Scoped;
+use plinth_data::errors::BodyError;
+use plinth_data::lease_requests::{Grant, grant_unless};
+use plinth_data::leases::{authorize_attachments, authorize_lease, claim, ended, new_lease};
+use plinth_data::transaction::Transaction;
+use plinth_service::Failure;
+use plinth_system_config::Permission;
+
+use super::idempotency::look_up;
+use crate::request::{IdempotencyKey, outcome_unknown};
+
+pub(crate) async fn grant_lease(
+    scoped: &Scoped<'_>,
+    ttl: Ttl,
+    key: Option<&IdempotencyKey>,
+    client: Option<SocketAddr>,
+) -> Result<LeaseAnswer, Failure> {
+    let lease = key.map_or_else(|| new_lease(scoped), |key| claim(scoped, key.lease()));
+    let granted = grant_unless(scoped, lease, ttl, client, |transaction| async move {
+        let Some(key) = key else { return Ok(None) };
+        let lookup = look_up(scoped, &transaction, key).await?;
+        if lookup.earlier.is_none() {
+            lookup.record(&transaction, &[])?;
+        }
+        Ok(lookup.earlier.map(|earlier| earlier.version))
+    });
+
+    match granted.await {
+        Ok(Grant::Made(version) | Grant::Prevented(version)) => {
+            Ok(LeaseAnswer { lease, ttl, version })
+        }
+        // A quota refuses only after the lookup, and refuses the other attempts too.
+        Err(failure) if key.is_some() && failure.0.code != ErrorCode::LimitExceeded => {
+            Err(outcome_unknown(failure))
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Refuses to attach keys to leases that have ended or belong to another user. An interactive
+/// transaction learns this at its step, and not at its commit.
+pub(super) async fn check_leases(
+    scoped: &Scoped<'_>,
+    transaction: &Transaction<'_>,
+    actions: &[Action],
+) -> Result<(), BodyError> {
+    let mut checked = BTreeSet::new();
+    for action in actions {
+        if let Action::SetLeased(_, _, KeyLease::Granted(id)) = *action
+            && checked.insert(id)
+        {
+            authorize_lease(scoped, Permission::Write, id)?;
+            if !Box::pin(transaction.has_lease(id)).await? {
+                return Err(ended(id).into());
+            }
+            Box::pin(authorize_attachments(scoped, &[id])).await?;
+        }
+    }
+    Ok(())
+}
