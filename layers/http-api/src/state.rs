@@ -95,7 +95,7 @@ impl HttpGateway {
     /// Stops acknowledging writes, and waits for at most `limit` until the backup has the earlier ones.
     pub(super) async fn finish_backup(&self, limit: Duration) -> Option<BackupStopped> {
         let gate = self.engine.admissions().write_gate();
-        self.observer.backups.finish(limit, |within| gate.close(within)).await
+        self.observer.backups.finish(gate, limit).await
     }
 
     pub(super) fn activity_reports(&self) -> &Semaphore {

@@ -122,7 +122,7 @@ impl Gateway {
         if gate.is_closed() {
             return None;
         }
-        self.backups.finish(ON_EXIT, |within| gate.close(within)).await
+        self.backups.finish(gate, ON_EXIT).await
     }
 }
 

@@ -10,6 +10,7 @@ use plinth_api::backup::{self, BackupStatus, BackupStopped, Timelines};
 use plinth_api::space::HistoryHolder;
 use plinth_client::{ClientError, Database};
 use plinth_data::LongReads;
+use plinth_data::admission::WriteGate;
 use plinth_service::Context;
 use plinth_system_config::backup::{BackupChange, BackupError, Backups, Fence, Location};
 use plinth_telemetry::MetricError;
@@ -194,18 +195,12 @@ impl Agent {
 
     /// Stops acknowledging writes, and waits until the backup has the earlier ones. Takes at most
     /// `limit`. Does nothing and returns `None` if the continuous backup is off.
-    ///
-    /// `close_gate` refuses new writes, and returns true if those in flight end within its argument.
-    pub async fn finish<F: Future<Output = bool>>(
-        &self,
-        limit: Duration,
-        close_gate: impl FnOnce(Duration) -> F,
-    ) -> Option<BackupStopped> {
+    pub async fn finish(&self, gate: &WriteGate, limit: Duration) -> Option<BackupStopped> {
         if !self.is_continuous() {
             return None;
         }
         let began = Instant::now();
-        let is_drained = close_gate(limit / 2).await;
+        let is_drained = gate.close(limit / 2).await;
         let flushed = self.flush(limit.saturating_sub(began.elapsed())).await?;
         // A write that was still in flight may be acknowledged after the upload.
         Some(BackupStopped { complete: flushed.complete && is_drained, ..flushed })
