@@ -51,7 +51,7 @@ fn main() -> ExitCode {
 }
 
 /// The libraries that a service may depend on.
-const ALL_LIBRARIES: &[&str] = &[
+const SERVICE_LIBRARIES: &[&str] = &[
     "plinth-types",
     "plinth-system-config",
     "plinth-api",
@@ -60,18 +60,45 @@ const ALL_LIBRARIES: &[&str] = &[
     "plinth-service",
     "plinth-telemetry",
     "plinth-client",
-    "plinth-jwt",
     "plinth-tls",
     "plinth-os",
+];
+
+/// The crates in `layers/`, lowest first. Each may depend only on those before it.
+const LAYERS: &[&str] = &[
+    "plinth-access",
     "plinth-data",
     "plinth-backup",
     "plinth-standby",
-    "plinth-etcd",
-    "plinth-etcd-snapshot",
+    "plinth-import",
+    "plinth-status",
+    "plinth-etcd-api",
+    "plinth-http-api",
 ];
 
+/// The layers that handle requests. They may reach keys only through the checks of `plinth-data`.
+const API_LAYERS: &[&str] = &["plinth-etcd-api", "plinth-http-api"];
+
+/// The formats that layers need, but the database does not.
+const LAYER_FORMATS: &[&str] = &["plinth-jwt", "plinth-etcd", "plinth-etcd-snapshot"];
+
 /// Which crates of the workspace a crate may depend on, outside of its tests.
-fn allowed(krate: &str) -> Option<&'static [&'static str]> {
+fn allowed(krate: &str) -> Option<Vec<&'static str>> {
+    let lower_layers = match LAYERS.iter().position(|layer| *layer == krate) {
+        Some(position) => &LAYERS[..position],
+        None if krate == "plinth-gateway" => LAYERS,
+        None => return allowed_without_layers(krate).map(<[&str]>::to_vec),
+    };
+
+    let mut crates = [SERVICE_LIBRARIES, LAYER_FORMATS, lower_layers].concat();
+    if API_LAYERS.contains(&krate) {
+        crates.retain(|name| *name != "plinth-client");
+    }
+    Some(crates)
+}
+
+/// As [`allowed`], for a crate that is neither a layer nor the gateway.
+fn allowed_without_layers(krate: &str) -> Option<&'static [&'static str]> {
     Some(match krate {
         "plinth-types" | "plinth-os" | "plinth-grpc" | "plinth-jaeger-ui" => &[],
         "plinth-test-launcher" => &["plinth-types", "plinth-api", "plinth-tls"],
@@ -103,28 +130,6 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
             "plinth-service",
             "plinth-telemetry",
         ],
-        "plinth-data" => &["plinth-types", "plinth-api", "plinth-client"],
-        "plinth-backup" => &[
-            "plinth-types",
-            "plinth-system-config",
-            "plinth-api",
-            "plinth-runtime",
-            "plinth-service",
-            "plinth-telemetry",
-            "plinth-tls",
-            "plinth-client",
-            "plinth-data",
-        ],
-        "plinth-standby" => &[
-            "plinth-types",
-            "plinth-system-config",
-            "plinth-api",
-            "plinth-runtime",
-            "plinth-service",
-            "plinth-client",
-            "plinth-data",
-            "plinth-backup",
-        ],
         "plinth-trace-store" => &[
             "plinth-types",
             "plinth-runtime",
@@ -150,7 +155,7 @@ fn allowed(krate: &str) -> Option<&'static [&'static str]> {
         ],
         "plinth" | "plinth-node" | "xtask" => return None,
         test if test.starts_with("plinth-test-") => return None,
-        _service => ALL_LIBRARIES,
+        _service => SERVICE_LIBRARIES,
     })
 }
 
@@ -251,5 +256,37 @@ mod tests {
     fn no_service_may_depend_on_another() {
         let allowed = super::allowed("plinth-director").expect("a service");
         assert!(!allowed.contains(&"plinth-log"));
+    }
+
+    fn may_use(krate: &str, dependency: &str) -> bool {
+        super::allowed(krate).expect("a restricted crate").contains(&dependency)
+    }
+
+    #[test]
+    fn a_layer_may_depend_only_on_those_before_it() {
+        assert!(may_use("plinth-data", "plinth-access"));
+        assert!(may_use("plinth-http-api", "plinth-etcd-api"));
+
+        assert!(!may_use("plinth-access", "plinth-data"));
+        assert!(!may_use("plinth-backup", "plinth-standby"));
+        assert!(!may_use("plinth-etcd-api", "plinth-http-api"));
+        assert!(!may_use("plinth-http-api", "plinth-gateway"));
+    }
+
+    #[test]
+    fn only_the_gateway_among_the_services_may_depend_on_layers_and_their_formats() {
+        for dependency in [super::LAYERS, super::LAYER_FORMATS].concat() {
+            assert!(may_use("plinth-gateway", dependency), "{dependency}");
+            for krate in ["plinth-director", "plinth-storage", "plinth-client"] {
+                assert!(!may_use(krate, dependency), "{krate} may use {dependency}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_apis_may_not_depend_on_the_client() {
+        assert!(may_use("plinth-data", "plinth-client"));
+        assert!(!may_use("plinth-etcd-api", "plinth-client"));
+        assert!(!may_use("plinth-http-api", "plinth-client"));
     }
 }
