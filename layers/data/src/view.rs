@@ -29,6 +29,9 @@ use super::memory::Reservation;
 use super::point_read::read_one;
 use super::standby::{StandbyView, standby_view};
 
+/// A transaction with at most so many ranges has them searched one by one, which allocates nothing.
+const FEW_ACCESSES: usize = 8;
+
 /// The state that a read asks for.
 #[derive(Clone, Copy)]
 pub struct Moment {
@@ -46,10 +49,44 @@ impl Moment {
 /// The keys of a view.
 enum Keys<'a> {
     Range(&'a KeyRange),
-    /// The ranges that a transaction reads or writes.
+    /// The few ranges that a transaction reads or writes.
     Accesses(&'a [(Permission, KeyRange)]),
+    /// The ranges of a larger transaction, each of whose thousands of reads is checked.
+    Set(RangeSet),
     /// All users' keys, at a version that the gateway has chosen for a snapshot.
     Copy,
+}
+
+impl<'a> Keys<'a> {
+    fn of_accesses(accesses: &'a [(Permission, KeyRange)]) -> Keys<'a> {
+        if accesses.len() <= FEW_ACCESSES {
+            return Keys::Accesses(accesses);
+        }
+        Keys::Set(accesses.iter().map(|(_, range)| range).collect())
+    }
+
+    fn covers(&self, range: &KeyRange) -> bool {
+        match self {
+            Keys::Range(own) => own.covers(range),
+            Keys::Accesses(accesses) => {
+                let ranges = || accesses.iter().map(|(_, own)| own);
+                ranges().any(|own| own.covers(range))
+                    || ranges().collect::<RangeSet>().covers(range)
+            }
+            Keys::Set(own) => own.covers(range),
+            Keys::Copy => KeyRange::user_keys().covers(range),
+        }
+    }
+
+    fn contains(&self, key: &Key) -> bool {
+        let bytes = key.as_bytes();
+        match self {
+            Keys::Range(own) => own.contains(bytes),
+            Keys::Accesses(accesses) => accesses.iter().any(|(_, own)| own.contains(bytes)),
+            Keys::Set(own) => own.contains(key),
+            Keys::Copy => KeyRange::user_keys().contains(bytes),
+        }
+    }
 }
 
 /// Authorized access to some keys.
@@ -106,7 +143,7 @@ impl Scoped<'_> {
                 _ => self.authorize_read(range)?,
             }
         }
-        Ok(View::new(self, Keys::Accesses(accesses), Moment::LATEST))
+        Ok(View::new(self, Keys::of_accesses(accesses), Moment::LATEST))
     }
 
     /// Estimates the sizes of a prefix and its folders. This needs the grant to read them.
@@ -194,38 +231,25 @@ impl<'a> View<'a> {
 
     /// Refuses keys outside the view, and a `named` version that the caller may not read.
     pub(super) fn check(&self, range: &KeyRange, named: Option<Version>) -> Result<(), Failure> {
-        let is_inside = match self.keys {
-            Keys::Range(own) => own.covers(range),
-            Keys::Accesses(accesses) => {
-                let ranges = || accesses.iter().map(|(_, own)| own);
-                ranges().any(|own| own.covers(range))
-                    || ranges().collect::<RangeSet>().covers(range)
-            }
-            Keys::Copy if KeyRange::user_keys().covers(range) => return Ok(()),
-            Keys::Copy => false,
-        };
-        if !is_inside {
+        if !self.keys.covers(range) {
             return Err(outside());
+        }
+        if matches!(self.keys, Keys::Copy) {
+            return Ok(());
         }
         self.scoped.check_history(range, named)
     }
 
     /// As [`View::check`], for one key at a version that the gateway has chosen.
     pub(super) fn check_key(&self, key: &Key) -> Result<(), Failure> {
-        let key = key.as_bytes();
-        let is_inside = match self.keys {
-            Keys::Range(own) => own.contains(key),
-            Keys::Accesses(accesses) => accesses.iter().any(|(_, own)| own.contains(key)),
-            Keys::Copy => KeyRange::user_keys().contains(key),
-        };
-        if is_inside { Ok(()) } else { Err(outside()) }
+        if self.keys.contains(key) { Ok(()) } else { Err(outside()) }
     }
 
     /// Returns the range of a view that has only one.
     pub(super) fn range(&self) -> Result<&'a KeyRange, Failure> {
         match self.keys {
             Keys::Range(range) => Ok(range),
-            Keys::Accesses(_) | Keys::Copy => Err(outside()),
+            Keys::Accesses(_) | Keys::Set(_) | Keys::Copy => Err(outside()),
         }
     }
 
@@ -396,4 +420,34 @@ async fn read_ttls(
 
 fn outside() -> Failure {
     Failure::new(ErrorCode::Internal, "the gateway tried to read keys that it had not authorized")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_of_any_size_has_exactly_the_keys_of_its_ranges() {
+        let key = |number: u16| Key::from(number.to_be_bytes().to_vec());
+        let range = |from, to| KeyRange::new(key(from), key(to));
+
+        for count in [2, 10_000] {
+            // The two ranges of each pair touch, and a gap follows them.
+            let pair = |first: u16| {
+                let middle = first + 1;
+                [
+                    (Permission::Read, range(first, middle)),
+                    (Permission::Write, range(middle, middle + 1)),
+                ]
+            };
+            let accesses = Vec::from_iter((0..count).flat_map(|number| pair(3 * number)));
+            let keys = Keys::of_accesses(&accesses);
+            assert_eq!(matches!(keys, Keys::Set(_)), count > 2);
+
+            for first in (0..count).map(|number| 3 * number) {
+                assert!(keys.covers(&range(first, first + 2)) && keys.contains(&key(first + 1)));
+                assert!(!keys.covers(&range(first, first + 3)) && !keys.contains(&key(first + 2)));
+            }
+        }
+    }
 }
