@@ -20,7 +20,7 @@ pub(crate) fn on_doubt(runtime: &Runtime, until: Option<Version>) -> Option<Vers
 /// A quota takes every put for one that creates its key.
 pub(crate) fn on_growth(runtime: &Runtime, growth: Growth) -> Growth {
     if runtime.fault("gateway.updates_create_keys") {
-        return Growth { bytes: growth.bytes.max(1), creates: true, leased_bytes: 0 };
+        return Growth { bytes: growth.bytes.max(1), creates: true, ..Growth::default() };
     }
     growth
 }

@@ -27,8 +27,9 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use ledger::Growth;
+pub use ledger::Tenure;
 use ledger::{Ledger, Stored, Verdict};
-use meter::{Meter, Terms};
+use meter::{Meter, Terms, tenure_of};
 pub use meter::{Put, PutKind};
 
 use super::errors::failed;
@@ -259,9 +260,8 @@ impl Quota {
         // A record shares the fate of its write: deletions and leased writes have their reserves.
         let mut record_charge = None;
         if record_bytes > 0 {
-            let is_leased = !puts.is_empty() && puts.iter().all(|put| put.is_leased);
-            let leased_bytes = if is_leased { record_bytes } else { 0 };
-            let growth = Growth { bytes: record_bytes, creates: !puts.is_empty(), leased_bytes };
+            let tenure = tenure_of(&puts);
+            let growth = Growth { bytes: record_bytes, creates: !puts.is_empty(), tenure };
             record_charge = Some(match self.records.try_charge(record_bytes) {
                 Some(charge) => charge,
                 None => self.records.charge(growth, deadline, &before_wait).await?,
@@ -306,7 +306,7 @@ impl Quota {
             if !put.key.is_system() {
                 return true;
             }
-            put.is_leased = true;
+            put.tenure = Tenure::Lock;
             self.data.terms.is_lease_row(&put.key)
         });
     }

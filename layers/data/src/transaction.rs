@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_access::errors::failed;
-use plinth_access::quota::{Charge, Put, PutKind};
+use plinth_access::quota::{Charge, Put, PutKind, Tenure};
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_client::{
     ClientError, FirstRead, IdempotencyId, Isolation, KeyReservation, KeyUpdate, Lease, Outcome,
@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use super::engine::Scoped;
 use super::errors::BodyError;
 use super::leases::authorize_attachments;
+use super::locks::queue::is_lock_key;
 
 /// A transaction of one caller. A clone is the same transaction.
 #[derive(Clone)]
@@ -359,7 +360,7 @@ impl Transaction<'_> {
             return Ok(());
         }
 
-        let Writes { ranges, has_system_rows, attachments, puts } = Writes::of(&self.unchecked);
+        let Writes { ranges, has_system_rows, attachments, puts, .. } = Writes::of(&self.unchecked);
         self.scoped.authorize_writes(ranges.into_iter())?;
         if has_system_rows && attachments.is_empty() {
             principal.may_somewhere(Permission::Write)?;
@@ -410,6 +411,8 @@ struct Writes {
     attachments: Vec<(Key, LeaseId)>,
     /// The rows that are stored, including the system's.
     puts: Vec<Put>,
+    /// The value of the last put of a user's key.
+    last_value: Value,
 }
 
 impl Writes {
@@ -451,12 +454,16 @@ impl Writes {
         {
             // The lease row follows the put of its key.
             if let Some(put) = self.puts.iter_mut().rfind(|put| put.key == leased) {
-                put.is_leased = true;
+                let is_lock = is_lock_key(&leased, &self.last_value, id);
+                put.tenure = if is_lock { Tenure::Lock } else { Tenure::Leased };
             }
             self.attachments.push((leased, id));
         } else {
+            if !key.is_system() {
+                self.last_value = value.clone();
+            }
             let value_bytes = value.0.len();
-            self.puts.push(Put { key: key.clone(), value_bytes, kind, is_leased: false });
+            self.puts.push(Put { key: key.clone(), value_bytes, kind, tenure: Tenure::Lasting });
         }
     }
 }

@@ -7,8 +7,9 @@
 //! A second margin, the *grace*, lets a full user add a little to existing values. Kubernetes marks an object before it
 //! deletes it, and could otherwise never free any space.
 //!
-//! A full user may also make small writes that end with a lease, up to a *ceiling* above both
-//! margins. It could otherwise not replace a leader, which may be the one that frees space.
+//! A full user may also make small writes that end with a lease, each kind up to its *ceiling*. It
+//! could otherwise not replace a leader, which may be the one that frees space. The ceiling for
+//! locks is above all that its other writes can reach.
 
 use std::time::Duration;
 
@@ -21,9 +22,13 @@ const MIN_MARGIN_BYTES: u64 = 3 << 19;
 const SMALL_BYTES: u64 = 4 << 10;
 /// The largest growth that may use the other half. Updates of an object's status thus leave space for marks of deletion.
 const TINY_BYTES: u64 = 256;
-/// The ceiling for leased writes is this part of the margin above the grace. Between measurements,
-/// a gateway admits the same part of its share.
-const LEASED_DIVISOR: u64 = 4;
+/// The largest growth by keys that merely have a lease. The key of a leader fits, but an event of
+/// Kubernetes does not: a steady stream of those would keep the user at the ceiling.
+const LEASED_BYTES: u64 = 512;
+/// The largest growth by the keys of a lock, which suffices for the longest value of the HTTP API.
+const LOCK_BYTES: u64 = 8 << 10;
+/// Between measurements, a gateway admits this part of its share below a ceiling.
+const LEASED_DIVISOR: u64 = 8;
 
 /// A measurement is *recent* for this time, and for about ten times as long as reading its rows takes.
 const RECENT: Duration = Duration::from_millis(250);
@@ -62,22 +67,26 @@ pub(super) struct Measurement {
     pub(super) is_partial: bool,
 }
 
+/// The kind of a stored row, which decides its ceiling. A write has the lowest kind among its rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tenure {
+    /// A key without a lease.
+    #[default]
+    Lasting,
+    /// A key with a lease, unless it belongs to a lock.
+    Leased,
+    /// A key of a lock or an election, or a row of a lease itself.
+    Lock,
+}
+
 /// The most that a write adds to a user's storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Growth {
     pub(crate) bytes: u64,
     /// False if the write changes only keys that exist.
     pub(crate) creates: bool,
-    /// The part of `bytes` that is removed when a lease ends.
-    pub(crate) leased_bytes: u64,
-}
-
-impl Growth {
-    pub(super) const fn include(&mut self, other: Growth) {
-        self.bytes += other.bytes;
-        self.creates |= other.creates;
-        self.leased_bytes += other.leased_bytes;
-    }
+    /// The lowest kind among the write's rows.
+    pub(crate) tenure: Tenure,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -226,8 +235,7 @@ impl Ledger {
             return self.admit(bytes);
         }
 
-        let is_leased = growth.leased_bytes == bytes && bytes <= SMALL_BYTES;
-        if self.is_full() && is_leased && last.stored.total() < self.leased_ceiling() {
+        if self.is_full() && last.stored.total() < self.ceiling(growth) {
             let fits = self.unmeasured() < share / LEASED_DIVISOR;
             return if fits { self.admit(bytes) } else { Verdict::Wait };
         }
@@ -246,12 +254,24 @@ impl Ledger {
         Verdict::Wait
     }
 
-    /// Returns the total up to which a full user may make small leased writes. The ceiling is above
-    /// all that its other writes can reach, and takes no account of earlier holders of a lock.
-    fn leased_ceiling(&self) -> u64 {
+    /// Returns the total up to which a full user may make a write, or 0 if it may not. A total, unlike
+    /// a share, is not used up by the earlier holders of a lock.
+    fn ceiling(&self, growth: Growth) -> u64 {
         let margin = self.margin();
-        let full = self.limit.saturating_add(margin).max(self.lowest_bytes);
-        full.saturating_add(margin + margin / LEASED_DIVISOR)
+
+        // A user whose quota was lowered may be far above it.
+        let base = |excess: u64| self.limit.saturating_add(excess).max(self.lowest_bytes);
+        match growth.tenure {
+            Tenure::Leased if growth.bytes <= LEASED_BYTES => {
+                base(margin).saturating_add(margin / LEASED_DIVISOR)
+            }
+            // Leased keys reach a margin and a quarter. Gateways with outdated measurements may then
+            // add another margin, and the grace a third.
+            Tenure::Lock if growth.bytes <= LOCK_BYTES => {
+                base(2 * margin).saturating_add(margin + margin / 2)
+            }
+            Tenure::Lasting | Tenure::Leased | Tenure::Lock => 0,
+        }
     }
 
     const fn admit(&mut self, bytes: u64) -> Verdict {
@@ -372,7 +392,7 @@ mod tests {
                 while write(
                     ledger,
                     &mut stored,
-                    Growth { bytes, creates, leased_bytes: 0 },
+                    Growth { bytes, creates, tenure: Tenure::Lasting },
                     &mut now,
                 ) {}
             }
@@ -390,26 +410,33 @@ mod tests {
     }
 
     #[test]
-    fn small_leased_writes_outlast_the_grace_and_add_at_most_a_fifth() {
+    fn other_writes_leave_space_for_locks_which_add_at_most_a_fifth() {
         let mut now = Instant::now();
         let mut ledgers = [0; 3].map(|_| Ledger::new(100 * MB));
         ledgers.iter_mut().for_each(|ledger| measure(ledger, 0, now));
 
         let mut stored = 0;
-        let mut fill = |bytes, creates, leased_bytes| {
-            let growth = Growth { bytes, creates, leased_bytes };
-            for ledger in &mut ledgers {
+        let mut fill = |gateways: usize, bytes, creates, tenure| {
+            let growth = Growth { bytes, creates, tenure };
+            for ledger in &mut ledgers[..gateways] {
                 while write(ledger, &mut stored, growth, &mut now) {}
             }
             stored
         };
-        fill(50_000, true, 0);
-        let after_grace = fill(TINY_BYTES, false, 0);
-        assert_eq!(fill(SMALL_BYTES + 1, true, SMALL_BYTES + 1), after_grace);
-        assert_eq!(fill(300, true, 299), after_grace);
+        let full = fill(1, 50_000, true, Tenure::Lasting);
+        assert_eq!(fill(1, LEASED_BYTES + 1, true, Tenure::Leased), full);
+        let after_leases = fill(1, LEASED_BYTES, true, Tenure::Leased);
+        assert!((105 * MB..106 * MB).contains(&after_leases), "{after_leases}");
 
-        let after_leases = fill(SMALL_BYTES, true, SMALL_BYTES);
-        assert!(after_grace + MB < after_leases && after_leases <= 120 * MB, "{after_leases}");
+        // The other gateways have not noticed yet, and nobody has used the grace.
+        fill(3, 50_000, true, Tenure::Lasting);
+        fill(3, LEASED_BYTES, true, Tenure::Leased);
+        let after_grace = fill(3, TINY_BYTES, false, Tenure::Lasting);
+        assert!(after_grace > 113 * MB, "{after_grace}");
+
+        assert_eq!(fill(1, LOCK_BYTES + 1, true, Tenure::Lock), after_grace);
+        let after_locks = fill(3, LOCK_BYTES, true, Tenure::Lock);
+        assert!(after_grace + MB < after_locks && after_locks <= 120 * MB, "{after_locks}");
     }
 
     #[test]
@@ -417,7 +444,7 @@ mod tests {
         let mut now = Instant::now();
         let mut ledger = Ledger::new(MB);
         for _ in 0..1_000 {
-            let growth = Growth { bytes: SMALL_BYTES, creates: false, leased_bytes: 0 };
+            let growth = Growth { bytes: SMALL_BYTES, creates: false, tenure: Tenure::Lasting };
             assert!(write(&mut ledger, &mut (50 * MB), growth, &mut now));
         }
     }

@@ -10,7 +10,7 @@ use plinth_types::{Key, KeyRange, ServiceRef, UserName, Version};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ledger::{Growth, Measurement, Stored};
+use super::ledger::{Growth, Measurement, Stored, Tenure};
 use crate::owner::Owner;
 
 /// The time limit for each read of a measurement.
@@ -90,8 +90,13 @@ pub struct Put {
     pub value_bytes: usize,
     /// The way in which the value is stored.
     pub kind: PutKind,
-    /// True if the row is removed when a lease ends.
-    pub is_leased: bool,
+    /// The kind of the row.
+    pub tenure: Tenure,
+}
+
+/// Returns the kind of a write that stores these rows.
+pub(super) fn tenure_of(puts: &[Put]) -> Tenure {
+    puts.iter().map(|put| put.tenure).min().unwrap_or_default()
 }
 
 impl Put {
@@ -109,8 +114,7 @@ impl Put {
 
         // A system row without a value only lists a key, whose own put says whether it is new.
         let is_listing = self.key.is_system() && self.value_bytes == 0;
-        let leased_bytes = if self.is_leased { bytes } else { 0 };
-        Growth { bytes, creates: is_new && !is_listing, leased_bytes }
+        Growth { bytes, creates: is_new && !is_listing, tenure: self.tenure }
     }
 }
 
@@ -174,7 +178,7 @@ impl Meter {
         puts: &[Put],
         within: Duration,
     ) -> Result<Growth, ClientError> {
-        let mut growth = Growth::default();
+        let mut growth = Growth { tenure: tenure_of(puts), ..Growth::default() };
         if puts.is_empty() {
             return Ok(growth);
         }
@@ -183,7 +187,9 @@ impl Meter {
         let version = self.database.read_version(within).await?;
         let rows = self.database.rows_at(&keys, version, 0, within).await?;
         for (put, row) in puts.iter().zip(&rows) {
-            growth.include(put.growth(row.as_ref().map(Row::value_bytes)));
+            let Growth { bytes, creates, .. } = put.growth(row.as_ref().map(Row::value_bytes));
+            growth.bytes += bytes;
+            growth.creates |= creates;
         }
         Ok(growth)
     }
@@ -271,7 +277,7 @@ mod tests {
     #[test]
     fn only_a_replaced_value_is_subtracted() {
         let growth = |kind, old_bytes| {
-            let put = Put { key: "key".into(), value_bytes: 10, kind, is_leased: false };
+            let put = Put { key: "key".into(), value_bytes: 10, kind, tenure: Tenure::Lasting };
             let found = put.growth(old_bytes);
             (found.bytes, found.creates)
         };
@@ -286,12 +292,12 @@ mod tests {
     fn a_key_is_charged_for_its_row_in_a_lease_that_does_not_list_it_yet() {
         let key = Key::from_static(b"\xff/leases/keys/0123456789abcdefkey");
         let listed = plinth_client::Lease::listed_bytes(3) as u64;
-        let put = Put { key, value_bytes: 0, kind: PutKind::Replace, is_leased: true };
+        let put = Put { key, value_bytes: 0, kind: PutKind::Replace, tenure: Tenure::Lock };
 
         assert_eq!(
             put.growth(None),
-            Growth { bytes: listed, creates: false, leased_bytes: listed }
+            Growth { bytes: listed, creates: false, tenure: Tenure::Lock }
         );
-        assert_eq!(put.growth(Some(0)), Growth::default());
+        assert_eq!(put.growth(Some(0)).bytes, 0);
     }
 }

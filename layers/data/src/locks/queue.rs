@@ -6,7 +6,7 @@ use std::slice;
 use plinth_api::leases::{LOCK_TICKET, LeaseId, LockRole};
 use plinth_client::{ClientError, Freshness, RowOptions};
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, KeyRow, Row, Version};
+use plinth_types::{Key, KeyRange, KeyRow, Row, Value, Version};
 use tokio::time::Instant;
 
 use super::hints::Arrivals;
@@ -163,6 +163,12 @@ pub(crate) fn lock_name(key: &Key, lease: LeaseId) -> Option<Key> {
     let is_contender = is_ticket(key)
         || (is_etcd_lease(lease) && suffix == etcd_lease_text(etcd_lease_id(lease)).as_bytes());
     is_contender.then(|| Key(key.0.slice(..slash)))
+}
+
+/// Returns true if a key with this value and lease queues for a lock, or is a lock that a gateway
+/// has granted.
+pub(crate) fn is_lock_key(key: &Key, value: &Value, lease: LeaseId) -> bool {
+    lock_name(key, lease).is_some() || value.as_bytes() == owner_text(lease).as_bytes()
 }
 
 /// The lease does not decide this, because a random id of the HTTP API can look like one of etcd's.

@@ -226,6 +226,32 @@ fn a_full_user_replaces_its_leader_through_both_apis() {
 }
 
 #[test]
+fn other_leased_keys_cannot_take_the_space_of_a_full_users_locks() {
+    let result = simulate(8, None, async |bed| {
+        let acme = tenant(bed, 40_000).await;
+        assert_eq!(put(&acme, "large", 50_000).await, 200);
+        assert_eq!(put(&acme, "next", 1).await, 413);
+        assert_eq!(put(&acme, "event?ttl=1h", 600).await, 413);
+        assert_eq!(put(&acme, "session?ttl=1h", 100).await, 200);
+
+        // These stand for thousands of sessions, which the next measurement finds.
+        for number in 0..40 {
+            assert_eq!(put(&bed.service, &format!("filler/{number}"), 50_000).await, 200);
+        }
+        acme.until(413, "PUT /v1/keys/acme/session?ttl=1h v").await;
+
+        let lease = acme.send(r#"POST /v1/leases {"ttl":"1h"}"#).await.field("lease");
+        let claim = json!({"lease": lease, "value": "x".repeat(4_096)});
+        acme.send(&format!("POST /v1/locks/acme/leader?wait=0s {claim}")).await.json();
+
+        // The name is `acme/vote`.
+        acme.etcd().send(r#"POST /v3/lock/lock {"name":"YWNtZS92b3Rl"}"#).await.json();
+        Ok(())
+    });
+    result.expect("a leader");
+}
+
+#[test]
 fn idempotency_keys_have_an_allowance_of_their_own() {
     let result = simulate(7, None, async |bed| {
         // The allowance is 50 kB, or about 300 records.
