@@ -1,7 +1,5 @@
 //! Two hosts exchange bytes and write to disks, with faults; a seed in two processes is one history.
 
-#![expect(clippy::expect_used, reason = "a failed expectation fails the test")]
-
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
