@@ -57,26 +57,26 @@ pub use format::rows::{
 };
 pub use model::client_trust::ClientTrust;
 pub use model::config::{
-    Coordinator, JoiningMember, Layout, LogEntry, NodeEntry, Parameters, Policies, Recorded,
-    ResolverEntry, Service, ShardMap, ShardSummary, SpreadPolicy, StorageMember, StorageTeam,
-    SystemConfig,
+    Coordinator, JoiningMember, Layout, LogEntry, NodeEntry, NodeState, Parameters, Policies,
+    Recorded, ResolverEntry, Service, ShardMap, ShardSummary, SpreadPolicy, StorageMember,
+    StorageTeam, SystemConfig,
 };
 pub use model::directory::{Directory, UnknownPid};
 pub use model::etcd_names::{etcd_name, user_of_etcd_name};
 pub use model::issuers::{Issuer, JwksSource};
-pub use model::limits::{LimitKind, UserLimits};
+pub use model::limits::UserLimits;
 pub use model::log_quorums::LogQuorums;
 pub use model::members::names_of;
-pub use model::nodes::NodeState;
 pub use model::parameters::{Applied, Parameter, ParameterError};
 pub use model::passwords::PasswordHash;
 pub use model::phases::{RecoveryPhase, UnknownPhase};
 pub use model::recorded::Stamp;
 pub use model::rights::Rights;
-pub use model::roles::{Authentication, ROOT_ROLE, RangeAccess, RangeGrant, Role};
+pub use model::roles::{Authentication, RangeAccess, RangeGrant, Role};
 pub use model::shard_map::ShardProblem;
-pub use model::shard_moves::{BOUNDARY_BYTES, MOST_SHARDS, Move, RetiredTag, Sharding, TagOrigin};
+pub use model::shard_moves::{BOUNDARY_BYTES, MOST_SHARDS};
+pub use model::sharding::{Move, RetiredTag, Sharding, TagOrigin};
 pub use model::tenancy::Tenancy;
-pub use model::users::{ANONYMOUS, Grant, Permission, TokenHash, User};
+pub use model::users::{ANONYMOUS, Grant, LimitKind, Permission, ROOT_ROLE, TokenHash, User};
 pub use model::version_marks::{EpochStart, Resumption, VersionMarks};
 pub use validation::{Invalid, Problem, Shortfall};

@@ -19,6 +19,7 @@
 
 mod decide;
 mod decision;
+mod doubt;
 mod group;
 mod inputs;
 mod leaderless;
@@ -31,11 +32,12 @@ mod survey;
 
 pub use decide::decide;
 pub use decision::{Decision, Floor, Keeper, Missing, Obstacle, Outcome, apart};
+pub use doubt::Doubt;
 pub use inputs::{
     ForemanReport, Held, Inputs, Kept, Known, Manifest, RaftReport, RaftState, WorkerReport,
 };
 pub use leaderless::{Abandonment, LEADERLESS_WAIT, NoAbandonment, abandonment};
-pub use options::{Doubt, NoOption, RecoveryOption, recovery_option};
+pub use options::{NoOption, RecoveryOption, recovery_option};
 pub use status::{BootstrapSource, BootstrapStatus, Rejected};
 
 /// How many epochs above everything heard a group starts that could not ask a predecessor, at least; it

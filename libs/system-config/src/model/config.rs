@@ -13,9 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::backup::Backups;
 use super::standby::Tenure;
-use crate::{
-    Authentication, ClientTrust, Issuer, NodeState, Role, Sharding, Tenancy, User, VersionMarks,
-};
+use crate::{Authentication, ClientTrust, Issuer, Role, Sharding, Tenancy, User, VersionMarks};
 
 /// A service, identified by its process if it is running, and otherwise by its name.
 #[derive(
@@ -127,6 +125,31 @@ pub struct NodeEntry {
     /// The node state that an administrator has requested. Omitted for a node in normal use.
     #[serde(default, skip_serializing_if = "NodeState::is_in_use")]
     pub standing: NodeState,
+}
+
+/// The state that an administrator has requested for a node.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeState {
+    /// It may have any worker.
+    #[default]
+    InUse,
+    /// It gets nothing new, and what it has moves to other nodes.
+    Draining,
+    /// Nothing is on it, and nothing will be.
+    Removed,
 }
 
 impl NodeEntry {
@@ -412,5 +435,25 @@ impl<S> SystemConfig<S> {
         let first = || format!("{:032x}", self.cluster_id.0);
         let name = self.backups.promoted().map_or_else(first, |it| it.name.clone());
         Tenure { cluster: self.cluster_id, name }
+    }
+
+    /// Returns true if callers are confined to the grants of users.
+    #[must_use]
+    pub fn checks_users(&self) -> bool {
+        self.authentication.is_on(|| self.has_own_users())
+    }
+
+    /// Returns true if any user was not added through etcd's API.
+    pub(crate) fn has_own_users(&self) -> bool {
+        self.users.values().any(|user| !user.from_etcd)
+    }
+
+    /// Returns true if nobody has closed the cluster, and nobody has opened it. From [`Feature::ClosedByDefault`] on, only
+    /// gateways on loopback then serve anonymous callers.
+    ///
+    /// [`Feature::ClosedByDefault`]: crate::Feature::ClosedByDefault
+    #[must_use]
+    pub fn is_undecided(&self) -> bool {
+        self.authentication.is_automatic() && self.is_open()
     }
 }

@@ -2,44 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Parameters, SystemConfig, User};
-
-/// A kind of limit, named like the user's field.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
-)]
-#[serde(rename_all = "snake_case")]
-pub enum LimitKind {
-    /// The rate of requests.
-    RequestsPerSecond,
-    /// The rate of bytes in requests and responses.
-    BytesPerSecond,
-    /// The storage quota.
-    StorageBytes,
-    /// The number of open watches.
-    Watches,
-}
-
-impl LimitKind {
-    /// Every kind.
-    pub const ALL: [LimitKind; 4] = [
-        LimitKind::RequestsPerSecond,
-        LimitKind::BytesPerSecond,
-        LimitKind::StorageBytes,
-        LimitKind::Watches,
-    ];
-
-    /// Returns the kind's name in JSON.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            LimitKind::RequestsPerSecond => "requests_per_second",
-            LimitKind::BytesPerSecond => "bytes_per_second",
-            LimitKind::StorageBytes => "storage_bytes",
-            LimitKind::Watches => "watches",
-        }
-    }
-}
+use crate::{LimitKind, Parameters, SystemConfig, User};
 
 /// One limit of each kind. An omitted one is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -22,6 +22,7 @@ pub(crate) mod roles;
 pub(crate) mod services;
 pub(crate) mod shard_map;
 pub(crate) mod shard_moves;
+pub(crate) mod sharding;
 pub(crate) mod standby;
 pub(crate) mod tenancy;
 pub(crate) mod users;

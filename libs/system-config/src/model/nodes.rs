@@ -3,34 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_types::{NodeId, ServiceRef};
-use serde::{Deserialize, Serialize};
 
-use crate::{NodeEntry, SystemConfig};
-
-/// The state that an administrator has requested for a node.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Serialize,
-    Deserialize,
-    utoipa::ToSchema,
-)]
-#[serde(rename_all = "snake_case")]
-pub enum NodeState {
-    /// It may have any worker.
-    #[default]
-    InUse,
-    /// It gets nothing new, and what it has moves to other nodes.
-    Draining,
-    /// Nothing is on it, and nothing will be.
-    Removed,
-}
+use crate::{NodeEntry, NodeState, SystemConfig};
 
 impl NodeState {
     /// Whether nothing is ordered. Left out of what is written then, so that a release that knows no

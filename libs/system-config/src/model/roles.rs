@@ -3,10 +3,7 @@
 use plinth_types::{Key, KeyRange};
 use serde::{Deserialize, Serialize};
 
-use crate::{Permission, SystemConfig};
-
-/// The role that allows all users' keys, and changes of users and roles. It needs no entry among the roles.
-pub const ROOT_ROLE: &str = "root";
+use crate::Permission;
 
 /// A named list of grants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -114,27 +111,5 @@ impl Authentication {
             Authentication::On => true,
             Authentication::Off => false,
         }
-    }
-}
-
-impl<S> SystemConfig<S> {
-    /// Returns true if callers are confined to the grants of users.
-    #[must_use]
-    pub fn checks_users(&self) -> bool {
-        self.authentication.is_on(|| self.has_own_users())
-    }
-
-    /// Returns true if any user was not added through etcd's API.
-    pub(crate) fn has_own_users(&self) -> bool {
-        self.users.values().any(|user| !user.from_etcd)
-    }
-
-    /// Returns true if nobody has closed the cluster, and nobody has opened it. From [`Feature::ClosedByDefault`] on, only
-    /// gateways on loopback then serve anonymous callers.
-    ///
-    /// [`Feature::ClosedByDefault`]: crate::Feature::ClosedByDefault
-    #[must_use]
-    pub fn is_undecided(&self) -> bool {
-        self.authentication.is_automatic() && self.is_open()
     }
 }

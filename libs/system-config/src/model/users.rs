@@ -10,10 +10,49 @@ use std::str::FromStr;
 use plinth_types::{Key, ParseError};
 use serde::{Deserialize, Serialize};
 
-use crate::{LimitKind, PasswordHash, ROOT_ROLE};
+use crate::PasswordHash;
 
 /// The user that stands for callers without a token. It has none.
 pub const ANONYMOUS: &str = "anonymous";
+/// The role that allows all users' keys, and changes of users and roles. It needs no entry among the roles.
+pub const ROOT_ROLE: &str = "root";
+
+/// A kind of limit, named like the user's field.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum LimitKind {
+    /// The rate of requests.
+    RequestsPerSecond,
+    /// The rate of bytes in requests and responses.
+    BytesPerSecond,
+    /// The storage quota.
+    StorageBytes,
+    /// The number of open watches.
+    Watches,
+}
+
+impl LimitKind {
+    /// Every kind.
+    pub const ALL: [LimitKind; 4] = [
+        LimitKind::RequestsPerSecond,
+        LimitKind::BytesPerSecond,
+        LimitKind::StorageBytes,
+        LimitKind::Watches,
+    ];
+
+    /// Returns the kind's name in JSON.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            LimitKind::RequestsPerSecond => "requests_per_second",
+            LimitKind::BytesPerSecond => "bytes_per_second",
+            LimitKind::StorageBytes => "storage_bytes",
+            LimitKind::Watches => "watches",
+        }
+    }
+}
 
 /// An operation that a grant can allow.
 #[derive(
