@@ -216,19 +216,29 @@ impl LockClaim {
             }
         }
 
-        if lock.as_ref().is_some_and(|row| row.lease.is_none()) {
-            return Ok((Standing::Occupied(version), writes));
+        if let Some(standing) = self.waiting(lock.as_ref(), ahead, version) {
+            return Ok((standing, writes));
         }
-        if let Some(key) = ahead {
-            return Ok((Standing::Behind(key, version), writes));
-        }
-        if lock.is_some() {
-            return Ok((Standing::Behind(self.name.clone(), version), writes));
-        }
+
         transaction.add_read_conflict(&KeyRange::single(&self.name))?;
         writes.push((self.name.clone(), Value::from(self.owner.as_str())));
         let held = AcquiredLock { token: Version::ZERO, owner: self.owner.clone(), ticket };
         Ok((Standing::Holds(held), writes))
+    }
+
+    /// Returns the standing of a contender that must wait, for the lock's key or for one `ahead`.
+    fn waiting(
+        &self,
+        lock: Option<&Row>,
+        ahead: Option<Key>,
+        version: Version,
+    ) -> Option<Standing> {
+        match (lock, ahead) {
+            (Some(row), _) if row.lease.is_none() => Some(Standing::Occupied(version)),
+            (_, Some(key)) => Some(Standing::Behind(key, version)),
+            (Some(_), None) => Some(Standing::Behind(self.name.clone(), version)),
+            (None, None) => None,
+        }
     }
 
     /// Reads the contender's keys and the one that was last known to be ahead, without conflicts.

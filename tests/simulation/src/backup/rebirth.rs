@@ -1,7 +1,7 @@
 //! Every machine is lost. A new cluster starts from the bucket while its processes are killed, and must serve nothing but
 //! the recorded state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -62,21 +62,10 @@ pub(crate) fn rebirth(
 
     // Half of the new clusters begin with several shards, as after manual splits in the original.
     let is_split = scripted_sync.is_none() && seed % 2 == 1;
-    let keys = state.rows.keys().filter(|key| {
-        is_split && !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len())
-    });
-    let boundaries = keys.step_by(state.rows.len() / 3 + 1).cloned().collect();
-    let mut shape = Shape {
-        nodes,
-        coordinators: nodes,
-        from: Some(FromBackup {
-            at: None,
-            fence: Fence::Restore(restore),
-            boundaries,
-            has_users: false,
-        }),
-        ..Shape::default()
-    };
+    let boundaries = if is_split { boundaries_of(&state) } else { BTreeSet::new() };
+    let from =
+        FromBackup { at: None, fence: Fence::Restore(restore), boundaries, has_users: false };
+    let mut shape = Shape { nodes, coordinators: nodes, from: Some(from), ..Shape::default() };
     if let Some(sync) = scripted_sync {
         shape.disks.sync = sync..=sync;
     }
@@ -114,6 +103,13 @@ pub(crate) fn rebirth(
     }
     let fired = controls.iter().map(|(control, _)| world.faults().fired(control)).sum();
     Ok((world.faults().marks(), fired))
+}
+
+/// Returns up to three of a state's keys, at which shards can begin.
+fn boundaries_of(state: &State) -> BTreeSet<Key> {
+    let can_begin =
+        |key: &&Key| !key.is_system() && (1..=BOUNDARY_BYTES).contains(&key.as_bytes().len());
+    state.rows.keys().filter(can_begin).step_by(state.rows.len() / 3 + 1).cloned().collect()
 }
 
 /// `before` is the state before the restore that `state` lies in the middle of, if any.
