@@ -54,7 +54,7 @@ impl Viewer {
         }
     }
 
-    /// Returns true if reports may hide keys or callers from this viewer.
+    /// Returns true if reports may hide users' keys or callers from this viewer.
     pub fn is_restricted(&self) -> bool {
         matches!(self, Viewer::User(_) | Viewer::Unauthenticated)
     }

@@ -18,6 +18,7 @@
 //! | `plan` | chooses the timeline, snapshot and segments for a point |
 //! | `replay` | reads those objects in order, and checks their chain |
 //! | `users` | decides which users a restored cluster gets |
+//! | `mistakes` | recognizes restores that are unlikely to be meant |
 //! | `verify` | reads everything |
 //! | [`jobs`] | the work that gateways share: writing, expiring, verifying, restoring, and holding history |
 //!

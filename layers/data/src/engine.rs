@@ -285,7 +285,7 @@ impl<'a> Scoped<'a> {
         Ok(())
     }
 
-    /// Gives up the slot in the write queue, if any. Otherwise the write counts as abandoned.
+    /// Gives up the write's slot, if any. Without this call, the write counts as abandoned.
     pub fn finish_write(&self) {
         if let Some(slot) = &self.slot {
             slot.finish();

@@ -1,7 +1,7 @@
 //! Reads, transactions, leases, locks and watches, for both APIs. Nothing here depends on a
 //! protocol's messages.
 //!
-//! Each rule is enforced in one place. An API reaches data only through a
+//! This crate enforces the rules for both. An API reaches data only through a
 //! [`Scoped`](engine::Scoped), which requires an [`Admission`](admission::Admission) and an
 //! authenticated caller. It reads through a [`View`](view::View), and writes through a
 //! [`Transaction`](transaction::Transaction) whose commit checks its own mutations. No public item
@@ -50,6 +50,7 @@
 //! | `leases/` | leases, their renewals and their lists of keys, in the client library's format |
 //! | `idempotency/` | the outcomes of writes that may be repeated, in the client library's format |
 //! | `etcd/compacted` | the oldest revision that callers may use |
+//! | `etcd/compacted/USER` | the same for a user without the role `root` |
 //!
 //! Every gateway takes part in expiring leases and idempotency records, commits its callers'
 //! renewals in batches, and follows and probes the shards that its callers watch.

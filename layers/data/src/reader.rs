@@ -121,7 +121,7 @@ impl<'a> Reader<'a> {
         self.memory
     }
 
-    /// Returns the memory that was reserved for reads and that their results do not need.
+    /// Releases the reserved memory that the results do not need.
     pub fn release_surplus(&mut self) {
         self.memory.shrink_to(self.kept);
     }

@@ -11,6 +11,7 @@
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
 //! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `snapshot`, `auth`, `accounts`, `probes` | the handlers |
 //! | `hash` | the handlers that compare replicas |
+//! | `health_checks` | recognizes `etcdctl endpoint health` |
 //! | `call` | a handler's view of its call; the only way to data |
 //! | `server` | the state that all calls share |
 //! | `gateway`, `config` | the lower layers that the calls use, and the port and its limits |

@@ -42,6 +42,7 @@
 //! | key below `\xff/` | value |
 //! |---|---|
 //! | `etcd/import` | the row |
+//! | `etcd/import/lease/` | marks the leases that the import of a prefix has granted |
 //! | `etcd/compacted` | the oldest usable revision, which the end of a whole import raises |
 //! | `idempotency/undo/` | the steps that reverse the unfinished import of a prefix |
 //!
@@ -50,7 +51,7 @@
 //!
 //! # A batch of keys
 //!
-//! 1. The route admits an administrator, and gets the import's steps from [`Imports::importer`].
+//! 1. The route admits a caller who may write all keys, and calls [`Imports::importer`].
 //! 2. [`Importer::write`] reads the row, and refuses the batch unless the row names this import.
 //! 3. One commit stores the keys and leases. It conflicts if the row has changed since the read.
 
