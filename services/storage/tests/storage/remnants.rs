@@ -42,6 +42,7 @@ impl Tenants {
     async fn start(format_level: u32) -> Tenants {
         let disk = new_disk();
         let log = Log::start("log-1@node-1", generation(1, Version::ZERO)).await;
+        log.held.send_modify(|held| held.row_fields = true);
         let storage = start(&disk).await;
         let (states, events) = (Vec::new(), Vec::new());
         let tenants = Tenants { disk, log, storage, states, events, last: Version::ZERO };
