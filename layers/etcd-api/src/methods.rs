@@ -23,7 +23,7 @@ pub(super) struct Method {
     pub(super) shape: Shape,
     /// The path in the JSON API, which also names the method in metrics, traces and logs.
     pub(super) route: &'static str,
-    /// True for streams, and for calls that wait for other clients or read all keys.
+    /// True for streams, and for calls that wait for other clients, or read or rewrite all keys.
     pub(super) is_long: bool,
     pub(super) run: fn(Call, Input) -> BoxFuture<'static, Result<Output, Error>>,
 }
@@ -140,7 +140,7 @@ pub(super) const METHODS: &[Method] = &[
     method!(unary "/etcdserverpb.Auth/RoleDelete", "/v3/auth/role/delete", accounts::role_delete),
     method!(unary "/etcdserverpb.Auth/RoleGrantPermission", "/v3/auth/role/grant", accounts::role_grant_permission),
     method!(unary "/etcdserverpb.Auth/RoleRevokePermission", "/v3/auth/role/revoke", accounts::role_revoke_permission),
-    method!(unary "/etcdserverpb.Maintenance/Defragment", "/v3/maintenance/defragment", cluster::defragment),
+    method!(waiting "/etcdserverpb.Maintenance/Defragment", "/v3/maintenance/defragment", cluster::defragment),
     method!(server_stream "/etcdserverpb.Maintenance/Snapshot", "/v3/maintenance/snapshot", snapshot::snapshot),
     method!(waiting "/etcdserverpb.Maintenance/Hash", "/v3/maintenance/hash", hash::hash),
     method!(waiting "/etcdserverpb.Maintenance/HashKV", "/v3/maintenance/hashkv", hash::hash_kv),
