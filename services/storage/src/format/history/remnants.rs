@@ -2,7 +2,7 @@
 //!
 //! All keys of a shard share its archive. If a tenant writes 100 MB a second to `loud/`, the limit
 //! on bytes expires everybody's changes after ten seconds, and a listing of `quiet/` would fail at
-//! its next page. Before a segment expires early, an [`Extraction`] therefore copies the changes of
+//! its next page. Before a segment expires early, an `Extraction` therefore copies the changes of
 //! the ranges that wrote little into a remnant, which expires by age.
 //!
 //! A remnant states a fact about the past: these are all changes of some ranges between two
@@ -13,7 +13,7 @@
 //! | row in the table `meta` | content |
 //! |---|---|
 //! | `remnant/`, writer and name | the description |
-//! | those of a [segment](super::segment) | the changes, with an index entry for every replaced row |
+//! | those of a segment | the changes, with an index entry for every replaced row |
 //!
 //! Both are written and deleted in one batch. The segment's writer is the shard's tag with the
 //! highest bit set, so no archive deletes it.
