@@ -225,6 +225,24 @@ def test_a_gateway_that_is_cut_off_is_left_for_another() -> None:
     assert asked == ["cut-off", "working", "working"]
 
 
+@pytest.mark.parametrize(("lost_responses", "outcome"), [(0, "not_committed"), (1, "unknown")])
+def test_a_quota_says_nothing_about_an_attempt_whose_response_was_lost(lost_responses: int, outcome: str) -> None:
+    requests: list[httpx.Request] = []
+
+    def answer(request: httpx.Request) -> httpx.Response:
+        requests.append(request)
+        if len(requests) <= lost_responses:
+            raise httpx.ReadTimeout("no response")
+        problem = {"code": "limit_exceeded", "detail": "full", "retryable": False, "outcome": "not_committed"}
+        return httpx.Response(413, json=problem | {"retry": "never", "facts": {"quota": "storage_bytes"}})
+
+    with plinth.Database("first", "second") as database:
+        database._io._client_options["transport"] = httpx.MockTransport(answer)
+        with pytest.raises(plinth.RefusedError) as refused:
+            database.put("a", "1")
+    assert (len(requests), refused.value.outcome) == (lost_responses + 1, outcome)
+
+
 def test_methods_can_be_transactional(database: plinth.Database) -> None:
     class Counter:
         key = "n"

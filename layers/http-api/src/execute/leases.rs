@@ -37,7 +37,7 @@ pub(crate) async fn grant_lease(
         Ok(Grant::Made(version) | Grant::Prevented(version)) => {
             Ok(LeaseAnswer { lease, ttl, version })
         }
-        // A quota refuses only after the lookup, and refuses the other attempts too.
+        // A quota refuses only after the lookup, and a caller must learn that it is full.
         Err(failure) if key.is_some() && failure.0.code != ErrorCode::LimitExceeded => {
             Err(outcome_unknown(failure))
         }

@@ -139,11 +139,17 @@ class Gateways:
                 final = isinstance(error, RefusedError) or (pinned and isinstance(error, AbortedError))
                 # An earlier attempt may have taken effect, whatever happened to this one.
                 unknown = unknown or error.outcome == "unknown"
-                if unknown and (not final or error.code in _EARLY_REFUSALS):
+                if unknown and (not final or _spares_earlier_attempts(error)):
                     error.outcome = "unknown"
                 if final or not retry:
                     raise error
                 await self.io.sleep(backoff.pause(error))
+
+
+def _spares_earlier_attempts(error: PlinthError) -> bool:
+    """Returns true if a refusal proves nothing about an attempt that another gateway may still be committing."""
+    # Each gateway judges a quota by its own measurement.
+    return error.code in _EARLY_REFUSALS or "quota" in error.facts
 
 
 def _is_other_program(reply: Reply) -> bool:
