@@ -14,6 +14,7 @@
 //! | `admission` | applies rate limits, bounds the requests in flight, and holds writes back before a stop |
 //! | `view` | checks grants, fences and the start of history for reads, also on a standby |
 //! | `transaction` | checks a transaction's reads, and derives the checks of its commit from its mutations |
+//! | `probes` | finds the atomic operations that reveal a value |
 //! | `pool` | divides slots or memory fairly among tenants |
 //! | `write_queue` | bounds the writes in flight, and refuses the excess under overload |
 //! | `memory` | bounds the memory of responses |
@@ -86,6 +87,7 @@ pub mod memory;
 pub mod numbered_leases;
 mod point_read;
 pub mod pool;
+pub mod probes;
 pub mod reader;
 pub mod renewals;
 mod revisions;

@@ -26,6 +26,7 @@ use super::engine::Scoped;
 use super::errors::BodyError;
 use super::leases::authorize_attachments;
 use super::locks::queue::is_lock_key;
+use super::probes::Probes;
 
 /// A transaction of one caller. A clone is the same transaction.
 #[derive(Clone)]
@@ -197,10 +198,16 @@ impl<'a> Transaction<'a> {
         Ok(self.unchecked.get_row_range(range, options).await?)
     }
 
-    /// Checks that atomic operations would take effect. This needs no grant of its own, because the
-    /// commit gives the same verdict.
-    pub async fn check_effects(&self, further: &[Mutation]) -> Result<(), ClientError> {
-        self.unchecked.check_effects(further).await
+    /// Checks that atomic operations would take effect. The verdict is that of a commit, and needs
+    /// the same grants.
+    pub async fn check_effects(&self, further: &[Mutation]) -> Result<(), BodyError> {
+        if !self.scoped.principal().is_unrestricted() {
+            let mut writes = Writes::default();
+            let mut probes = Probes::default();
+            further.iter().for_each(|mutation| writes.add(mutation, None, &mut probes));
+            writes.authorize(self.scoped)?;
+        }
+        Ok(self.unchecked.check_effects(further).await?)
     }
 
     /// Returns true unless a lease has ended, and conflicts with its end. Anyone who knows the id
@@ -360,8 +367,9 @@ impl Transaction<'_> {
             return Ok(());
         }
 
-        let Writes { ranges, has_system_rows, attachments, puts, .. } = Writes::of(&self.unchecked);
-        self.scoped.authorize_writes(ranges.into_iter())?;
+        let writes = Writes::of(&self.unchecked);
+        writes.authorize(self.scoped)?;
+        let Writes { has_system_rows, attachments, puts, .. } = writes;
         if has_system_rows && attachments.is_empty() {
             principal.may_somewhere(Permission::Write)?;
         }
@@ -405,6 +413,8 @@ impl Transaction<'_> {
 struct Writes {
     /// The users' keys that may change.
     ranges: Vec<KeyRange>,
+    /// The keys whose values the atomic operations could find out.
+    probed: Vec<Key>,
     /// True if a lease or an idempotency record is written.
     has_system_rows: bool,
     /// The keys that are written with a lease.
@@ -418,11 +428,26 @@ struct Writes {
 impl Writes {
     fn of(transaction: &plinth_client::Transaction) -> Writes {
         let mut writes = Writes::default();
-        transaction.for_each_mutation(|mutation, stamp_offset| writes.add(mutation, stamp_offset));
+        // Additions count together only within one request, whose check of effects has seen them.
+        transaction.for_each_mutation(|mutation, stamp_offset| {
+            writes.add(mutation, stamp_offset, &mut Probes::default());
+        });
         writes
     }
 
-    fn add(&mut self, mutation: &Mutation, stamp_offset: Option<usize>) {
+    fn authorize(&self, scoped: &Scoped<'_>) -> Result<(), Failure> {
+        self.probed.iter().try_for_each(|key| scoped.authorize_read(&KeyRange::single(key)))?;
+        scoped.authorize_writes(self.ranges.iter().filter(|range| !range.is_empty()).cloned())
+    }
+
+    fn add(&mut self, mutation: &Mutation, stamp_offset: Option<usize>, probes: &mut Probes) {
+        if let Mutation::Atomic { key, op, operand } = mutation
+            && !key.is_system()
+            && probes.reveals(key, *op, operand)
+        {
+            self.probed.push(key.clone());
+        }
+
         let (key, stored) = match mutation {
             Mutation::ClearRange(range) => return self.ranges.push(range.clone()),
             Mutation::Clear { key }

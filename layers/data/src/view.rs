@@ -253,6 +253,31 @@ impl<'a> View<'a> {
         }
     }
 
+    /// Reads one of the view's keys at a version that the gateway has just chosen.
+    pub(super) async fn recent_row(
+        &self,
+        key: &Key,
+        version: Version,
+        value_limit: u32,
+        within: Duration,
+    ) -> Result<Option<Row>, ClientError> {
+        self.check_key(key).map_err(refused)?;
+        let rows = self.database().rows_at(slice::from_ref(key), version, value_limit, within);
+        Ok(rows.await?.pop().flatten())
+    }
+
+    /// As [`View::recent_row`], for the first rows of a range.
+    pub(super) async fn recent_page(
+        &self,
+        range: &KeyRange,
+        version: Version,
+        options: RowOptions,
+        within: Duration,
+    ) -> Result<RowPage, ClientError> {
+        self.check(range, None).map_err(refused)?;
+        self.database().range_rows_at(range, version, options, within).await
+    }
+
     /// Counts the view's keys, and returns the number with its version.
     pub async fn count(&self) -> Result<(u64, Version), Failure> {
         let (range, database, within) = (self.range()?, self.database(), self.scoped.deadline());
@@ -416,6 +441,11 @@ async fn read_ttls(
         result => result?,
     };
     Ok(ids.into_iter().zip(leases).filter_map(|(id, lease)| Some((id, lease?.ttl))).collect())
+}
+
+/// Passes a refusal through code that retries the client's errors.
+pub(crate) fn refused(Failure(problem): Failure) -> ClientError {
+    ClientError::Refused(problem)
 }
 
 fn outside() -> Failure {

@@ -1,7 +1,6 @@
 //! Finds the holder and the waiters of a lock or an election.
 
 use std::collections::BTreeSet;
-use std::slice;
 
 use plinth_api::leases::{LOCK_TICKET, LeaseId, LockRole};
 use plinth_client::{ClientError, Freshness, RowOptions};
@@ -13,6 +12,7 @@ use super::hints::Arrivals;
 use crate::engine::Scoped;
 use crate::lease_ids::{etcd_lease_id, etcd_lease_text, is_etcd_lease, lease_hash};
 use crate::reader::{At, Reader};
+use crate::view::refused;
 
 /// The most keys below `NAME/` that a new ticket may join.
 pub(super) const QUEUE_LIMIT: usize = 10_000;
@@ -178,7 +178,7 @@ fn is_ticket(key: &Key) -> bool {
 }
 
 impl LockQueue {
-    /// Reads a lock at a recent version. The caller must have authorized its [`queue_range`].
+    /// Reads a lock at a recent version. This needs the grant to read its [`queue_range`].
     pub(crate) async fn read(
         scoped: &Scoped<'_>,
         name: &Key,
@@ -205,11 +205,12 @@ impl LockQueue {
         version: Version,
         deadline: Instant,
     ) -> Result<LockQueue, ClientError> {
-        let database = scoped.database();
+        let queue = queue_range(name);
+        let view = scoped.continued_view(&queue, Freshness::Strict).map_err(refused)?;
         let within = || deadline.saturating_duration_since(Instant::now());
 
         let mut scan = QueueScan::default();
-        let mut rest = Some(queue_range(name));
+        let mut rest = Some(queue.clone());
         while let Some(range) = &rest
             && scan.rows_wanted() > 0
         {
@@ -219,7 +220,7 @@ impl LockQueue {
                 value_limit,
                 ..RowOptions::default()
             };
-            let page = database.range_rows_at(range, version, options, within()).await?;
+            let page = view.recent_page(range, version, options, within()).await?;
             for row in &page.rows {
                 scan.add(name, row);
             }
@@ -238,8 +239,7 @@ impl LockQueue {
     }
 }
 
-/// Finds the holder of a lock at a recent version. The caller must have authorized the name and its
-/// [`queue_range`].
+/// Finds the holder of a lock at a recent version.
 pub(super) async fn find_holder(
     scoped: &Scoped<'_>,
     name: &Key,
@@ -265,6 +265,7 @@ pub(super) async fn find_holder(
     Ok(queue.contenders.into_iter().find(|contender| contender.role.holds))
 }
 
+/// Reads one key at a recent version, if the caller may.
 async fn read_row(
     scoped: &Scoped<'_>,
     key: &Key,
@@ -273,8 +274,9 @@ async fn read_row(
     deadline: Instant,
 ) -> Result<Option<Row>, ClientError> {
     let within = deadline.saturating_duration_since(Instant::now());
-    let keys = slice::from_ref(key);
-    Ok(scoped.database().rows_at(keys, version, value_limit, within).await?.pop().flatten())
+    let range = KeyRange::single(key);
+    let view = scoped.continued_view(&range, Freshness::Strict).map_err(refused)?;
+    view.recent_row(key, version, value_limit, within).await
 }
 
 /// Returns a holder that has only the key `NAME`.

@@ -24,7 +24,7 @@ const CONCURRENT: usize = 16;
 pub(super) async fn check_effects(
     transaction: &Transaction<'_>,
     actions: &[Action],
-) -> Result<(), ClientError> {
+) -> Result<(), BodyError> {
     let effect = |action: &Action| match action.clone() {
         Action::Set(key, value)
         | Action::SetLeased(key, value, _)

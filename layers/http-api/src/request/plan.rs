@@ -1,7 +1,5 @@
 //! The checks, reads and mutations of one request.
 
-use std::collections::BTreeMap;
-
 use plinth_access::activity::{Access, Subject};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{
@@ -10,8 +8,9 @@ use plinth_api::gateway::{
 use plinth_api::leases::KeyLease;
 use plinth_data::FirstRead;
 use plinth_data::errors::invalid;
+use plinth_data::probes::Probes;
 use plinth_service::Failure;
-use plinth_types::{AtomicOp, Key, KeyRange, LARGE_VALUE_LIMIT};
+use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT};
 
 use super::condition::Expected;
 use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, max_bytes, range_of};
@@ -197,29 +196,11 @@ pub(crate) fn max_range_bytes(reads: &[ReadSpec]) -> usize {
 }
 
 /// Returns the keys whose values the actions could find out.
-///
-/// A refusal shows whether a value is a counter, and whether an append fits. That reveals the value itself after an
-/// operation that compares it, or that can turn it into text or back. The verdict here never depends on a stored value.
 fn probed_keys(actions: &[Action]) -> impl Iterator<Item = &Key> {
-    // With less in each request, it takes half a million commits to bring a counter near a number that spells text.
-    const MAX_ADDED: u64 = 1 << 40;
-    // Smaller operands of the other operations never lead there.
-    const MAX_OPERAND: u64 = 1 << 53;
-
-    let mut added = BTreeMap::<&Key, u64>::new();
+    let mut probes = Probes::default();
     actions.iter().filter_map(move |action| {
         let Action::Atomic(key, op, operand) = action else { return None };
-        let magnitude = operand.as_counter().map_or(u64::MAX, i64::unsigned_abs);
-        let is_probe = match op {
-            AtomicOp::AppendIfFits => false,
-            AtomicOp::CounterAdd => {
-                let sum = added.entry(key).or_default();
-                *sum = sum.saturating_add(magnitude);
-                *sum > MAX_ADDED
-            }
-            _ => !op.needs_counter() || magnitude > MAX_OPERAND,
-        };
-        is_probe.then_some(key)
+        probes.reveals(key, *op, operand).then_some(key)
     })
 }
 

@@ -150,3 +150,30 @@ fn an_observer_gets_every_parameter_but_no_user_from_the_configuration_or_a_reco
     });
     result.expect("redacted responses");
 }
+
+#[test]
+fn a_commit_needs_the_read_grant_for_an_operation_that_compares_a_value() {
+    let result = simulate(1, None, async |bed| {
+        let user = bed.add_user("a", "a/", &["read", "write"]).await;
+        user.until(200, "PUT /v1/keys/a/k secret").await;
+
+        let mut commits = Vec::new();
+        for mutation in [
+            json!({"compare_and_clear": {"key": "a/k", "operand": "secret"}}),
+            json!({"set": {"key": "a/other", "value": "v"}}),
+        ] {
+            let id = user.send("POST /v1/transactions/begin").await.field("transaction");
+            let step = json!({"mutations": [mutation]});
+            user.send(&format!("POST /v1/transactions/{id}/operations {step}")).await.json();
+            commits.push(format!("POST /v1/transactions/{id}/commit"));
+        }
+
+        let change = json!({"revoke": [{"permission": "read", "prefix": "a/"}]});
+        bed.service.until(200, &format!("PATCH /v1/users/a {change}")).await;
+        user.until(403, "GET /v1/keys/a/k").await;
+        assert_eq!(user.send(&commits[0]).await.status, 403);
+        assert_eq!(user.send(&commits[1]).await.status, 200);
+        Ok(())
+    });
+    result.expect("a refused comparison");
+}
