@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-import tarfile
+import shutil
 from pathlib import Path
 
 from harness import require, wait_for
@@ -22,8 +22,7 @@ class GoldenCluster(Cluster):
         self.values: dict[str, str | None] = json.loads((parent / "expected.json").read_text())["values"]
 
     def init(self, *_flags: str) -> None:
-        with tarfile.open(GOLDEN) as archive:
-            archive.extractall(self.directory.parent, filter="data")
+        shutil.unpack_archive(GOLDEN, self.directory.parent)
 
     def level(self) -> int:
         return int(self.insist(WITNESS, "/v1/config")["format_level"])
