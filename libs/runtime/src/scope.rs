@@ -92,19 +92,18 @@ impl Scope {
         task: BoxFuture<'static, T>,
     ) -> tokio::task::JoinHandle<Option<T>> {
         let scope = self.clone();
-        tokio::spawn(CURRENT.scope(self.clone(), async move {
-            tokio::select! {
-                biased;
-                () = scope.0.end.cancelled() => None,
-                result = AssertUnwindSafe(task).catch_unwind() => match result {
-                    Ok(output) => Some(output),
-                    Err(panic) => {
-                        scope.fail(name, &*panic);
-                        None
-                    }
-                },
-            }
-        }))
+        tokio::spawn(async move { scope.run(name, task).await })
+    }
+
+    /// Runs work on the calling task as if it had been spawned in this scope: it is dropped when the scope ends, and its
+    /// panic is the scope's failure. Returns `None` in both cases.
+    pub async fn run<F: Future + Unpin>(&self, name: &'static str, work: F) -> Option<F::Output> {
+        let work = CURRENT.scope(self.clone(), AssertUnwindSafe(work).catch_unwind());
+        tokio::select! {
+            biased;
+            () = self.0.end.cancelled() => None,
+            result = work => result.inspect_err(|panic| self.fail(name, &**panic)).ok(),
+        }
     }
 
     /// Runs a future as part of this scope, on the task that asks.
@@ -174,6 +173,18 @@ mod tests {
         drop(guard);
         assert_eq!(waiting.await.expect("not aborted"), None);
         assert_eq!(Arc::strong_count(&held), 1);
+    }
+
+    #[tokio::test]
+    async fn work_on_the_calling_task_fails_and_ends_with_its_own_scope() {
+        let (scope, guard) = Scope::new();
+        let panicking = async { panic!("on purpose") }.boxed();
+        assert_eq!(scope.run("call", panicking).await, None::<()>);
+        assert_eq!(scope.failed().await.message, "on purpose");
+
+        let waiting = scope.run("call", std::future::pending::<()>());
+        let (result, ()) = futures::join!(waiting, async { drop(guard) });
+        assert_eq!(result, None);
     }
 
     #[tokio::test]
