@@ -137,6 +137,13 @@ impl Runtime {
         self
     }
 
+    /// The same world, in one process with every runtime that has these neighbours.
+    #[must_use]
+    pub fn with_neighbours(mut self, neighbours: Neighbours) -> Self {
+        self.neighbours = neighbours;
+        self
+    }
+
     /// The same world with other fault points, for a test.
     #[must_use]
     pub fn with_faults(mut self, faults: Arc<dyn Faults>) -> Self {

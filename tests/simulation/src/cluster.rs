@@ -15,6 +15,7 @@ use plinth_node::etcd::EtcdLaunch;
 use plinth_node::in_process::{InProcess, Running};
 use plinth_node::limits::Tuning;
 use plinth_node::roster::World;
+use plinth_runtime::Neighbours;
 use plinth_service::{Secret, Secrets, StateReads};
 use plinth_simulation::Simulation;
 use plinth_storage::format::records::{CONFIG, META, SYSTEM};
@@ -54,6 +55,8 @@ pub struct Shape {
     pub zones: &'static [&'static str],
     /// The nodes whose gateways require credentials, as with `--etcd-client-ca`.
     pub protected: &'static [&'static str],
+    /// True if the services of a node call each other directly, as in one process. Otherwise they use the network.
+    pub is_one_process: bool,
     /// How slow the disks are.
     pub disks: DiskDelays,
     /// True if the disks have a size, and report their free space.
@@ -81,6 +84,7 @@ impl Default for Shape {
             joining: 0,
             zones: &[],
             protected: &[],
+            is_one_process: false,
             disks: DiskDelays::default(),
             has_finite_disks: false,
             value_file_weight: 1,
@@ -157,6 +161,7 @@ pub struct Cluster {
     waiting: Vec<CoordinatorEntry>,
     zones: BTreeMap<NodeId, Zone>,
     protected: &'static [&'static str],
+    is_one_process: bool,
     secrets: Secrets,
     tuning: Tuning,
     /// Follows the logs' writes, if the run checks them.
@@ -213,6 +218,7 @@ impl Cluster {
             waiting,
             zones,
             protected,
+            is_one_process: shape.is_one_process,
             secrets,
             tuning,
             log_disks: None,
@@ -294,9 +300,18 @@ impl Cluster {
                 ..EtcdLaunch::plain(format!("{id}:{ETCD_PORT}"))
             };
             let log_disks = self.log_disks.clone();
+            let is_one_process = self.is_one_process;
             sim.host(host, move || {
                 let (views, log_disks) = (Arc::clone(&views), log_disks.clone());
-                let worlds = worlds(world.clone(), disk.clone(), tuning.clone(), views, log_disks);
+                let neighbours = is_one_process.then(Neighbours::default);
+                let worlds = worlds(
+                    world.clone(),
+                    disk.clone(),
+                    tuning.clone(),
+                    views,
+                    log_disks,
+                    neighbours,
+                );
                 let cluster = InProcess {
                     worlds: Arc::new(worlds),
                     cluster: Arc::clone(&file),
@@ -493,13 +508,15 @@ fn service(kind: ServiceKind, node: &NodeId) -> ServiceRef {
     ServiceRef::new(ServiceName::new(kind, 1), node.clone())
 }
 
-/// Each service that starts is a process of its own to the disk, and has a number of its own.
+/// Each service that starts is a process of its own to the disk, and has a number of its own. With `neighbours`, the
+/// services still call each other directly.
 fn worlds(
     world: Simulation,
     (disk, capacity): (SimulatedDisk, Option<Capacity>),
     tuning: Tuning,
     views: Arc<Mutex<BTreeMap<ServiceRef, SimulatedDisk>>>,
     log_disks: Option<LogDisks>,
+    neighbours: Option<Neighbours>,
 ) -> impl Fn(&ServiceRef) -> World + Send + Sync {
     let processes = AtomicU32::new(0);
     move |service| {
@@ -508,6 +525,9 @@ fn worlds(
         let view = disk.process();
         views.lock().insert(service.clone(), view.clone());
         let mut runtime = runtime.with_process_id(number);
+        if let Some(neighbours) = &neighbours {
+            runtime = runtime.with_neighbours(neighbours.clone());
+        }
 
         let mut disk: Arc<dyn Disk> = Arc::new(view);
         if let Some(capacity) = &capacity {

@@ -190,15 +190,24 @@ fn doomed(seed: u64, cluster: &Cluster) -> Option<NodeId> {
 /// Returns the seed's cluster, and the knobs that were turned.
 fn shape(world: &Simulation, setup: &Setup, recording: Option<&Recording>) -> (Shape, Vec<String>) {
     let mut shape = setup.shape.clone();
+    let mut turned = Vec::new();
+
+    // Scenarios depend on faults of the network between the services of one node.
+    if setup.scenario.is_none() && world.random("processes").next_u64().is_multiple_of(2) {
+        shape.is_one_process = true;
+        turned.push("is_one_process = true".to_owned());
+    }
+
     if let Some(recording) = recording {
         shape.nodes = recording.disks.len() as u32;
         shape.parameters = recording.parameters.clone();
-        let turned = knobs::turn_limits(&*world.random("knobs"), &mut shape);
+        turned.extend(knobs::turn_limits(&*world.random("knobs"), &mut shape));
         return (shape, turned);
     }
 
-    let mut turned =
-        if setup.knobs { knobs::turn(&*world.random("knobs"), &mut shape) } else { vec![] };
+    if setup.knobs {
+        turned.extend(knobs::turn(&*world.random("knobs"), &mut shape));
+    }
 
     if setup.scenario.is_none() && Setup::uses_majority(world.seed()) {
         shape.parameters.majority_commit = 1;
