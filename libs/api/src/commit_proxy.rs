@@ -184,6 +184,10 @@ pub struct ReadVersionRequest {
     /// The number of transactions that are waiting for the read version.
     #[serde(default = "one")]
     pub count: u32,
+    /// The incarnation of a log that the caller itself asks to confirm the epoch. The proxy may count that log in its
+    /// quorum, so the response is valid only together with the log's confirmation.
+    #[serde(default)]
+    pub confirming_log: Option<Incarnation>,
 }
 
 fn one() -> u32 {

@@ -198,8 +198,10 @@ impl Database {
 
 /// # The cluster
 impl Database {
-    /// Names the cluster's node on which this client runs. Watches then prefer that node's replicas while they are healthy.
+    /// Names the cluster's node on which this client runs. Watches then prefer that node's replicas while they are healthy,
+    /// and that node's log helps to confirm read versions.
     pub fn set_node(&self, node: NodeId) {
+        self.owners.versions.set_node(node.clone());
         self.owners.replicas.set_node(node);
     }
 

@@ -17,10 +17,10 @@ use plinth_api::sequencer::{
 use plinth_api::{Endpoint, ErrorCode, Target};
 use plinth_service::Peers;
 use plinth_system_config::LogQuorums;
-use plinth_types::{Epoch, Version};
+use plinth_types::{Epoch, Incarnation, NodeId, Version};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::command::{PeerFailure, Work};
 use crate::quorum::Push;
@@ -108,6 +108,33 @@ pub(crate) enum Confirmers {
     All,
     /// A quorum of one tag. These logs are asked first.
     Quorum(Arc<LogQuorums>, Arc<[usize]>),
+    /// These logs form a quorum with the log that each caller asks itself. If one fails or is late, any whole quorum will do.
+    Partial(Arc<LogQuorums>, Vec<usize>),
+}
+
+impl Confirmers {
+    /// Chooses the logs for a round. `named` has the log that each of its callers asks, and `fastest` the last whole quorum.
+    /// If every caller's log completes a quorum with the fastest logs on the proxy's `node`, no call leaves that node.
+    pub(crate) fn choose(
+        members: &Assignment,
+        node: &NodeId,
+        quorums: Arc<LogQuorums>,
+        fastest: Arc<[usize]>,
+        mut named: impl Iterator<Item = Option<Incarnation>>,
+    ) -> Confirmers {
+        let pid = |log: usize| &members.logs[log].peer.pid;
+        let near: Vec<usize> =
+            fastest.iter().copied().filter(|log| pid(*log).node == *node).collect();
+
+        let is_enough = named.all(|named| {
+            quorums.cover_some_tag(|log| near.contains(&log) || Some(pid(log).incarnation) == named)
+        });
+        if is_enough && near.len() < fastest.len() {
+            Confirmers::Partial(quorums, near)
+        } else {
+            Confirmers::Quorum(quorums, fastest)
+        }
+    }
 }
 
 /// Asks the logs for their confirmation and, at the same time, the sequencer for the version, unless this is the
@@ -135,11 +162,32 @@ pub(crate) async fn read_version(
             Confirmers::Quorum(quorums, first) => {
                 confirm_by_quorum(&quorums, first, logs.len(), ask).await.map(Some)
             }
+            Confirmers::Partial(quorums, near) => {
+                confirm_partly(&quorums, &near, logs.len(), ask).await
+            }
         }
     };
 
     let result = futures::try_join!(version, confirmed);
     done(round, result, |round, (version, fastest)| Done::Read(round, version, fastest))
+}
+
+/// Asks the `near` logs. If one fails or is late, asks all logs, and returns those that made a whole quorum.
+async fn confirm_partly<F: Future<Output = Result<(), PeerFailure>>>(
+    quorums: &LogQuorums,
+    near: &[usize],
+    logs: usize,
+    ask: impl Fn(usize) -> F,
+) -> Result<Option<Arc<[usize]>>, PeerFailure> {
+    let calls: Vec<F> = near.iter().copied().map(&ask).collect();
+    match timeout(CONFIRMATION_DELAY, try_join_all(calls)).await {
+        Ok(Ok(_)) => Ok(None),
+        Ok(Err(failure)) if failure.is_superseded => Err(failure),
+        Ok(Err(_)) | Err(_) => {
+            let all: Arc<[usize]> = (0..logs).collect();
+            confirm_by_quorum(quorums, all, logs, ask).await.map(Some)
+        }
+    }
 }
 
 /// Asks the `first` logs, and the others too if one of those fails or is late. Returns the logs that made the quorum.

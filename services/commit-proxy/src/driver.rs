@@ -12,7 +12,7 @@ use plinth_api::commit_proxy::{
 use plinth_api::log::Entry;
 use plinth_api::sequencer::{CommittedRequest, CommittedVersion, LatestCommit};
 use plinth_service::{Context, Exit, Mailbox};
-use plinth_types::{Epoch, Version};
+use plinth_types::{Epoch, Incarnation, Version};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument as _, Span};
@@ -123,7 +123,8 @@ struct Driver {
     quorum: Option<Quorum>,
     /// Callers by ticket; the machine answers each once.
     commits: BTreeMap<Ticket, Waiting<Committed>>,
-    reads: BTreeMap<Ticket, Waiting<ReadVersion>>,
+    /// Each with the log that the caller itself asks to confirm the epoch.
+    reads: BTreeMap<Ticket, (Waiting<ReadVersion>, Option<Incarnation>)>,
     commit_waits: CommitWaits,
     /// The span that a batch's calls belong to.
     spans: BTreeMap<Work, Span>,
@@ -202,9 +203,9 @@ impl Driver {
                 self.commits.insert(ticket, Waiting { members: transaction.members, ..waiting });
                 self.machine.commit(ticket, epoch, transaction)
             }
-            Event::ReadVersion(ReadVersionRequest { epoch, count }, waiting) => {
+            Event::ReadVersion(ReadVersionRequest { epoch, count, confirming_log }, waiting) => {
                 let ticket = self.ticket();
-                self.reads.insert(ticket, waiting);
+                self.reads.insert(ticket, (waiting, confirming_log));
                 self.machine.read_version(ticket, epoch, count)
             }
             Event::AwaitCommit(request, reply) => {
@@ -309,12 +310,13 @@ impl Driver {
         }
     }
 
-    fn confirmers(&mut self, members: &Arc<Assignment>) -> Confirmers {
+    fn confirmers(&mut self, members: &Arc<Assignment>, tickets: &[Ticket]) -> Confirmers {
         if !members.majority {
             return Confirmers::All;
         }
         let (quorums, fastest) = quorum_of(&mut self.quorum, members).confirmers();
-        Confirmers::Quorum(quorums, fastest)
+        let named = tickets.iter().map(|ticket| self.reads.get(ticket)?.1);
+        Confirmers::choose(members, &self.context.pid().node, quorums, fastest, named)
     }
 
     /// A batch's span ends with it, before anybody is answered.
@@ -358,8 +360,8 @@ impl Driver {
                 }
                 Command::AskReadVersion { round, tickets, members } => {
                     let spans = tickets.iter().filter_map(|ticket| self.reads.get(ticket));
-                    let span = parent(spans.map(|waiting| &waiting.span));
-                    let mut confirmers = self.confirmers(&members);
+                    let span = parent(spans.map(|(waiting, _)| &waiting.span));
+                    let mut confirmers = self.confirmers(&members, &tickets);
                     faults::on_confirmers(self.context.runtime(), &members, &mut confirmers);
                     let call =
                         calls::read_version(self.caller(&members), members, round, confirmers);
@@ -374,7 +376,7 @@ impl Driver {
                     }
                 }
                 Command::AnswerRead { ticket, result } => {
-                    if let Some(waiting) = self.reads.remove(&ticket) {
+                    if let Some((waiting, _)) = self.reads.remove(&ticket) {
                         let result = result.map(|LatestCommit { version, last_change }| {
                             ReadVersion { version, granted: None, last_change }
                         });

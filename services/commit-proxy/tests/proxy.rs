@@ -301,7 +301,8 @@ fn set(key: &str) -> CommitRequest {
     }
 }
 
-const READ: ReadVersionRequest = ReadVersionRequest { epoch: EPOCH, count: 1 };
+const READ: ReadVersionRequest =
+    ReadVersionRequest { epoch: EPOCH, count: 1, confirming_log: None };
 
 #[tokio::test]
 async fn a_commit_is_on_every_log_and_reported_before_it_is_answered() {

@@ -2,21 +2,23 @@
 //! round serves them all. A round serves only who asked before it was sent, so that what it answers
 //! is not older than the question.
 
+mod own_log;
 mod spans;
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use plinth_api::commit_proxy::{READ_VERSION, ReadVersion, ReadVersionRequest};
-use plinth_api::{CallError, ErrorCode, Problem, Target};
+use plinth_api::commit_proxy::ReadVersion;
+use plinth_api::{CallError, ErrorCode, Problem};
 use plinth_runtime::Scope;
-use plinth_types::{Epoch, Version};
+use plinth_types::{Epoch, NodeId, Version};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+use self::own_log::OwnLog;
 use self::spans::Spans;
 use crate::attempts::{Attempt, Attempts, Deadline, PEER, retry_read};
 use crate::batching::collect;
@@ -62,6 +64,7 @@ pub(crate) struct ReadVersions {
     newest: Arc<Mutex<Option<Learnt>>>,
     /// The last change up to each recent read version.
     spans: Spans,
+    node: Arc<OnceLock<NodeId>>,
 }
 
 impl ReadVersions {
@@ -73,8 +76,10 @@ impl ReadVersions {
             requests,
             newest: Arc::default(),
             spans: Spans::default(),
+            node: Arc::default(),
         };
         let (learning, spans) = (Arc::clone(&versions.newest), versions.spans.clone());
+        let mut own_log = OwnLog::new(Arc::clone(&versions.node));
         let env = env.clone();
 
         drop(scope.spawn("read versions", async move {
@@ -82,13 +87,18 @@ impl ReadVersions {
             // Requests left over from the last round go first in the next one.
             while collect(&mut queue, &mut waiting, QUEUE).await {
                 let sent = Instant::now();
-                let served = serve(&env, &spans, &mut waiting).await;
+                let served = serve(&env, &spans, &mut own_log, &mut waiting).await;
                 if let Some((epoch, version)) = served {
                     learn(&learning, epoch, version, sent, true);
                 }
             }
         }));
         versions
+    }
+
+    /// Names the node on which this client runs, whose log then confirms read versions.
+    pub(crate) fn set_node(&self, node: NodeId) {
+        self.node.get_or_init(|| node);
     }
 
     /// Returns a version that covers every commit acknowledged before the call.
@@ -194,7 +204,12 @@ fn learn(
 
 /// One round: everybody who waits gets what a proxy of the newest topology says. Where that lets
 /// only some begin, the others are left for the next round.
-async fn serve(env: &Env, spans: &Spans, waiting: &mut Vec<Request>) -> Option<(Epoch, Version)> {
+async fn serve(
+    env: &Env,
+    spans: &Spans,
+    own_log: &mut OwnLog,
+    waiting: &mut Vec<Request>,
+) -> Option<(Epoch, Version)> {
     let now = Instant::now();
     let (waits, late): (Vec<_>, Vec<_>) = waiting
         .drain(..)
@@ -209,16 +224,13 @@ async fn serve(env: &Env, spans: &Spans, waiting: &mut Vec<Request>) -> Option<(
     let (topology, span) =
         newest.map(|request| (Arc::clone(&request.topology), request.span.clone()))?;
     let until = waiting.iter().map(|request| request.until).max().unwrap_or(now);
-    let limit = until.saturating_duration_since(now);
     let Some(proxy) = topology.commit_proxy(env.affinity) else {
         waiting.clear();
         return None;
     };
     let epoch = topology.epoch();
     let count = u32::try_from(waiting.len()).unwrap_or(u32::MAX);
-    let request = ReadVersionRequest { epoch, count };
-    let target = Target::from(proxy);
-    let call = async { env.peers.call(&target, &READ_VERSION, &request, Some(epoch), limit).await };
+    let call = own_log.read_version(env, &topology, proxy, count, Deadline::at(until));
     let answer = tokio::select! {
         biased;
         answer = call.instrument(span) => answer,

@@ -1,10 +1,11 @@
 use std::cell::RefCell;
 
+use plinth_api::commit_proxy::LogPeer;
 use plinth_types::Tag;
 
 use self::Log::{Confirms, Fails, IsLocked};
 use super::*;
-use crate::samples::log_failure;
+use crate::samples::{EPOCH, assignment, log_failure, peer};
 
 /// A log's response to a confirmation, and the milliseconds that it takes.
 #[derive(Clone, Copy)]
@@ -94,4 +95,55 @@ async fn a_quorum_of_one_tag_is_enough_but_one_log_of_each_is_not() {
 
     let round = confirm(tags, &[0, 1, 2, 3, 4, 5], &logs).await;
     assert_eq!((round.result, round.ms), (Ok(vec![0, 3, 5]), 9));
+}
+
+/// Returns the logs that a proxy on the node of log 0 asks if its callers name these logs, or `None` for a whole quorum.
+fn partial_logs(tags: &[&[Tag]], fastest: &[usize], named: &[Option<u64>]) -> Option<Vec<usize>> {
+    let mut members = assignment(EPOCH);
+    members.logs.clear();
+    for (log, tags) in (0..).zip(tags) {
+        let mut peer = peer(&format!("log-1@node-{log}"));
+        peer.pid.incarnation = Incarnation(log);
+        members.logs.push(LogPeer { peer, tags: tags.to_vec() });
+    }
+
+    let quorums = Arc::new(LogQuorums::new(tags.iter().copied(), true));
+    let named = named.iter().map(|log| log.map(Incarnation));
+    let node = &members.logs[0].peer.pid.node;
+    match Confirmers::choose(&members, node, quorums, Arc::from(fastest), named) {
+        Confirmers::Partial(_, near) => Some(near),
+        Confirmers::Quorum(..) | Confirmers::All => None,
+    }
+}
+
+#[test]
+fn only_the_own_log_is_asked_if_it_forms_a_quorum_with_that_of_every_caller() {
+    assert_eq!(partial_logs(THREE_LOGS, &[0, 1], &[Some(1), Some(2)]), Some(vec![0]));
+
+    // A caller names no log, the proxy's own, or one that is not in this epoch.
+    for other in [None, Some(0), Some(9)] {
+        assert_eq!(partial_logs(THREE_LOGS, &[0, 1], &[Some(1), other]), None);
+    }
+    // The proxy's own log has been late.
+    assert_eq!(partial_logs(THREE_LOGS, &[1, 2], &[Some(1)]), None);
+
+    // Two callers' logs do not add up, because each caller hears only from its own.
+    let five_logs = [THREE_LOGS[0]; 5];
+    assert_eq!(partial_logs(&five_logs, &[0, 1, 2], &[Some(1), Some(2)]), None);
+
+    let two_tags: &[&[Tag]] = &[&[Tag(0)], &[Tag(0)], &[Tag(0), Tag(1)], &[Tag(1)], &[Tag(1)]];
+    assert_eq!(partial_logs(two_tags, &[0, 1], &[Some(2)]), Some(vec![0]));
+    assert_eq!(partial_logs(two_tags, &[0, 1], &[Some(3)]), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_own_log_is_replaced_by_a_whole_quorum() {
+    let quorums = LogQuorums::new(THREE_LOGS.iter().copied(), true);
+    for (own_ms, whole_quorum) in [(1, None), (1_000, Some(vec![1, 2]))] {
+        let ask = |log: usize| {
+            sleep(Duration::from_millis([own_ms, 3, 4][log])).map(|()| Ok::<(), PeerFailure>(()))
+        };
+        let confirmed = confirm_partly(&quorums, &[0], 3, ask).await.unwrap();
+        assert_eq!(confirmed.map(|logs| logs.to_vec()), whole_quorum);
+    }
 }
