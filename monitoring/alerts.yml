@@ -136,10 +136,11 @@ groups:
           description: Commits are slow unless a majority of the logs is faster and majority_commit is 1.
 
       - alert: PlinthRequestsSlow
-        # Listings are left out, because their time grows with their size. etcd's Range is both a read and a listing.
+        # Listings are left out, because their time grows with their size. etcd's Range is both a read and a listing,
+        # and its RangeStream counts until the first message.
         expr: |
           histogram_quantile(0.99, sum by (le, plinth_cluster, node, method, route) (rate(plinth_http_request_seconds_bucket{
-            service=~"gateway-.*", route=~"/v1/keys/.+|/v1/transactions(/{id}/commit)?|/v3/kv/(range|put|txn|deleterange)"
+            service=~"gateway-.*", route=~"/v1/keys/.+|/v1/transactions(/{id}/commit)?|/v3/kv/(range|rangestream|put|txn|deleterange)"
           }[5m]))) > 0.25
         for: 10m
         labels: {severity: ticket}

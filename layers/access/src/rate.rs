@@ -15,10 +15,13 @@ const LONGEST_DEBT: Duration = Duration::from_secs(30);
 /// Chooses the limits that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Any request that is not a renewal.
+    /// Any request without one of the other purposes.
     Ordinary,
     /// Renewals have the rate of requests to themselves, so that a user's other traffic cannot make its leases expire.
     Renewal,
+    /// Requests for a watch's progress have the rate to themselves too. Kubernetes follows a read with one, and would
+    /// otherwise pay twice for that read.
+    Progress,
 }
 
 /// A user's rate limits.
@@ -41,6 +44,7 @@ pub(super) struct Rates {
     limits: RateLimits,
     requests_due: Instant,
     renewals_due: Instant,
+    progress_due: Instant,
     bytes_due: Instant,
     /// A moving average of the time that one message takes at the permitted rate of bytes.
     message_time: Duration,
@@ -54,6 +58,7 @@ impl Rates {
             limits,
             requests_due: now,
             renewals_due: now,
+            progress_due: now,
             bytes_due: now,
             message_time: Duration::ZERO,
             last_turn: now,
@@ -90,6 +95,7 @@ impl Rates {
             let due = match purpose {
                 Purpose::Ordinary => &mut self.requests_due,
                 Purpose::Renewal => &mut self.renewals_due,
+                Purpose::Progress => &mut self.progress_due,
             };
             let ahead = due.saturating_duration_since(now) + Duration::from_secs(1) / rate.max(1);
             requests_wait = ahead.saturating_sub(BURST);
@@ -144,6 +150,18 @@ mod tests {
                 [0, 20, 2_000].map(Duration::from_millis)
             );
             assert_eq!(rates.reserve(now, Purpose::Renewal, SECOND), Ok(Duration::ZERO));
+        }
+    }
+
+    #[test]
+    fn progress_requests_are_bounded_without_taking_from_the_other_rates() {
+        let now = Instant::now();
+        let limits = RateLimits { requests_per_second: Some(50), bytes_per_second: None };
+        let mut rates = Rates::new(limits, now);
+
+        for purpose in [Purpose::Progress, Purpose::Ordinary, Purpose::Renewal] {
+            let passed = (0..1_000).filter(|_| rates.reserve(now, purpose, Duration::ZERO).is_ok());
+            assert_eq!(passed.count(), 50, "{purpose:?}");
         }
     }
 

@@ -97,7 +97,7 @@ impl Account {
             return Ok(Duration::ZERO);
         }
 
-        let is_crowded = purpose == Purpose::Ordinary && usage.load.waiting >= MAX_WAITING as u64;
+        let is_crowded = purpose != Purpose::Renewal && usage.load.waiting >= MAX_WAITING as u64;
         let timeout = if is_crowded { Duration::ZERO } else { timeout };
         let result = usage.rates.reserve(Instant::now(), purpose, timeout);
         usage.load.refusals += u64::from(result.is_err());

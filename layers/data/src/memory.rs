@@ -5,7 +5,7 @@
 //! response may exceed the budget, so all of them together take at most about twice that, before encoding.
 //!
 //! [`Outgoing::attach`] then moves the reservation into the encoded bytes, which the server drops once it has written
-//! them. The server closes the connection of a client that stops reading, and does so sooner if others wait for its memory.
+//! them. The server ends the response of a client that stops reading, and does so sooner if others wait for its memory.
 //!
 //! The reservation of a read also carries its deadline, so that the waits for memory and the reads between them end
 //! within one time limit.
@@ -198,19 +198,31 @@ impl Reservation {
 pub struct Outgoing {
     /// The budget of each such message, and whether that is for small messages.
     budgets: Mutex<Vec<(Pool, bool)>>,
-    /// The urgency while all of them are small, and no other response waits for their memory.
-    at_rest: Urgency,
+    pauses: Pauses,
+}
+
+/// When a response may stay unread indefinitely, provided that no other waits for its memory.
+enum Pauses {
+    Never,
+    WhileSmall,
+    Always { _permit: Option<Claim> },
 }
 
 impl Outgoing {
     /// Returns the state of a response that holds no memory yet.
     pub fn new() -> Arc<Outgoing> {
-        Arc::new(Outgoing { budgets: Mutex::default(), at_rest: Urgency::Normal })
+        Arc::new(Outgoing { budgets: Mutex::default(), pauses: Pauses::Never })
     }
 
     /// As [`Outgoing::new`], for a stream that may stay unread for as long as it holds only small messages.
     pub fn pausable() -> Arc<Outgoing> {
-        Arc::new(Outgoing { budgets: Mutex::default(), at_rest: Urgency::None })
+        Arc::new(Outgoing { budgets: Mutex::default(), pauses: Pauses::WhileSmall })
+    }
+
+    /// As [`Outgoing::new`], for a list that may stay unread until its memory is needed, and then loses only its stream.
+    /// The `permit` bounds the number of such lists, and is kept until the last byte has been written.
+    pub fn for_list(permit: Option<Claim>) -> Arc<Outgoing> {
+        Arc::new(Outgoing { budgets: Mutex::default(), pauses: Pauses::Always { _permit: permit } })
     }
 
     fn budgets(&self) -> MutexGuard<'_, Vec<(Pool, bool)>> {
@@ -241,11 +253,20 @@ impl Outgoing {
 
 impl StallPolicy for Outgoing {
     fn urgency(&self) -> Urgency {
-        match self.budgets().as_slice() {
-            all if all.iter().any(|(pool, _)| pool.has_waiters()) => Urgency::High,
-            all if all.iter().all(|(_, is_small)| *is_small) => self.at_rest,
-            _ => Urgency::Normal,
+        let budgets = self.budgets();
+        if budgets.iter().any(|(pool, _)| pool.has_waiters()) {
+            return Urgency::High;
         }
+
+        match self.pauses {
+            Pauses::Always { .. } => Urgency::None,
+            Pauses::WhileSmall if budgets.iter().all(|(_, is_small)| *is_small) => Urgency::None,
+            Pauses::WhileSmall | Pauses::Never => Urgency::Normal,
+        }
+    }
+
+    fn prefers_reset(&self) -> bool {
+        matches!(self.pauses, Pauses::Always { .. })
     }
 }
 

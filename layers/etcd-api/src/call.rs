@@ -19,6 +19,7 @@ use plinth_data::Topology;
 use plinth_data::admission::Demand;
 use plinth_data::engine::Scoped;
 use plinth_data::memory::{Outgoing, Reservation};
+use plinth_data::pool::Claim;
 use plinth_data::write_queue::PendingWrite;
 use plinth_etcd::{Message, ResponseHeader, Status};
 use plinth_service::{Author, Caller, Context, Failure, KnownUser, Peer, PeerCertificate};
@@ -157,7 +158,7 @@ impl Call {
 
     fn demand(&self, purpose: Purpose, effect: Effect) -> Demand {
         // Other clients may hold all permits, and renewals wait in a bounded queue of their own.
-        let needs_permit = purpose == Purpose::Ordinary;
+        let needs_permit = purpose != Purpose::Renewal;
         let purpose = self.unless_throttled(purpose);
         Demand { purpose, effect, needs_permit, timeout: self.timeout() }
     }
@@ -171,6 +172,11 @@ impl Call {
     /// As [`Call::admit`], for a renewal of leases, which holds no permit.
     pub(super) async fn admit_renewal(&self, effect: Effect) -> Result<Scoped<'_>, Error> {
         self.begin_step(self.demand(Purpose::Renewal, effect)).await
+    }
+
+    /// As [`Call::admit`], for a read that counts against the rate limit of `purpose`.
+    pub(super) async fn admit_read(&self, purpose: Purpose) -> Result<Scoped<'_>, Error> {
+        self.begin_step(self.demand(purpose, Effect::Read)).await
     }
 
     /// Checks the caller again for a further part of a long response.
@@ -399,6 +405,12 @@ impl Call {
     pub(super) fn forbid_pauses(&self) {
         debug_assert!(!self.has_outgoing(), "the response has begun");
         self.0.outgoing.get_or_init(Outgoing::new);
+    }
+
+    /// Lets the response stay unread until others need its memory, and keeps `permit` until it has been written.
+    pub(super) fn allow_pauses(&self, permit: Option<Claim>) {
+        debug_assert!(!self.has_outgoing(), "the response has begun");
+        self.0.outgoing.get_or_init(|| Outgoing::for_list(permit));
     }
 
     pub(super) fn has_outgoing(&self) -> bool {

@@ -1,15 +1,17 @@
 //! Runs one request: finds its method, applies limits and deadlines, and records the outcome.
 
 use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::channel::mpsc;
 use futures::future::BoxFuture;
+use futures::{SinkExt as _, StreamExt as _, stream};
 use http::request::Parts;
 use http::{HeaderMap, Request, Response, StatusCode, header};
-use plinth_access::activity::RequestLabel;
+use plinth_access::activity::{Recorder, RequestLabel};
 use plinth_data::pool::Claim;
 use plinth_etcd::{Code, Encoding, Status};
 use plinth_service::{Handler, Peer, RequestBody, SuccessSeries};
@@ -19,7 +21,7 @@ use tracing::Instrument as _;
 use super::call::{Call, Responses};
 use super::error::Error;
 use super::input::{Input, Source};
-use super::methods::{self, METHODS, Method};
+use super::methods::{self, Lifetime, METHODS, Method};
 use super::metrics::EtcdMetrics;
 use super::output::{Body, Output, error_response, http_status};
 use super::server::Server;
@@ -112,9 +114,10 @@ async fn admit(method: &Method, call: &Call, head: &Parts) -> Result<Option<Clai
         return Ok(None);
     }
 
-    // Clients retry after `Unavailable`, at another gateway if they know one.
+    // Clients retry after `Unavailable`, at another gateway if they know one. They do not retry a list, so that gets
+    // the short time for which an excess connection lives.
     let server = call.server();
-    if call.peer().is_excess {
+    if call.peer().is_excess && method.lifetime != Lifetime::List {
         let limit = server.config().connections;
         let message = format!(
             "plinth: this gateway has reached its limit of {limit} connections; use another gateway, or raise --etcd-max-connections"
@@ -133,19 +136,21 @@ async fn admit(method: &Method, call: &Call, head: &Parts) -> Result<Option<Clai
         return Err(Status::NO_LEADER.into());
     }
 
-    // A stream may stay open for days, so waiting for its permit would be futile.
-    let permit = if method.route == auth::AUTHENTICATE_ROUTE {
-        server.logins.try_take(call.tenant())
-    } else if method.is_long {
-        call.identify().await;
-        server.streams.try_take(call.tenant())
-    } else {
-        call.identify().await;
+    if method.route == auth::AUTHENTICATE_ROUTE {
+        return Ok(Some(server.logins.try_take(call.tenant()).ok_or(Status::TOO_MANY_REQUESTS)?));
+    }
+
+    call.identify().await;
+    if method.lifetime != Lifetime::Long {
         call.throttle_in_advance().await?;
-        server
-            .calls
-            .take(call.tenant(), server.gateway.engine.limits().slot_wait(call.timeout()))
-            .await
+    }
+    let permit = match method.lifetime {
+        Lifetime::Short => {
+            let wait = server.gateway.engine.limits().slot_wait(call.timeout());
+            server.calls.take(call.tenant(), wait).await
+        }
+        // A stream may stay open for days, so waiting for its permit would be futile.
+        Lifetime::List | Lifetime::Long => server.streams.try_take(call.tenant()),
     };
     Ok(Some(permit.ok_or(Status::TOO_MANY_REQUESTS)?))
 }
@@ -155,11 +160,16 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
     let permit = admit(method, call, head).await?;
 
     let running = (method.run)(call.clone(), input);
-    let output = if method.is_long {
+    if method.lifetime == Lifetime::List {
+        call.allow_pauses(permit);
+        return Box::pin(run_list(method.route, call, running, deadline)).await;
+    }
+
+    let output = if method.lifetime == Lifetime::Long {
         tokio::select! {
             biased;
             output = running => output?,
-            status = Box::pin(until_interrupted(call, deadline)) => return Err(status.into()),
+            status = Box::pin(until_interrupted(call, Lifetime::Long, deadline)) => return Err(status.into()),
         }
     } else {
         let limit = Instant::now() + SHORT_CALL_LIMIT;
@@ -173,23 +183,75 @@ async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result
         if method.route.starts_with("/v3/maintenance/") || method.route.starts_with("/v3/auth/") {
             running.await?
         } else {
-            let label = RequestLabel { operation: method.route, client: Some(call.peer().address) };
-            let gateway = &call.server().gateway;
-            call.access_guard()
-                .run(&gateway.gatekeeper, gateway.observer.recorder.observe(label, running))
-                .await?
+            observe(method.route, call, running).await?
         }
     };
 
     Ok(match output.charged_to(call.tenant()) {
         Output::Stream(messages) => {
-            Output::Stream(supervise(call.clone(), messages, deadline, permit))
+            Output::Stream(supervise(call.clone(), Lifetime::Long, messages, deadline, permit))
         }
         // A stopping gateway finishes this response or closes the connection. Clients retry after that, but not after an error
         // inside a message.
         pieces @ Output::Pieces(_) => pieces.holding(permit),
         single @ Output::Single(_) => single,
     })
+}
+
+/// Records the duration of a request for data, and stops the request if its caller loses access during a recovery.
+fn observe<T>(
+    route: &'static str,
+    call: &Call,
+    running: Pin<&mut impl Future<Output = Result<T, Error>>>,
+) -> impl Future<Output = Result<T, Error>> {
+    let label = RequestLabel { operation: route, client: Some(call.peer().address) };
+    let gateway = &call.server().gateway;
+    call.access_guard().run(&gateway.gatekeeper, gateway.observer.recorder.observe(label, running))
+}
+
+/// Runs a list until its first message, so that it fails and is counted as a Range would be.
+async fn run_list(
+    route: &'static str,
+    call: &Call,
+    running: BoxFuture<'static, Result<Output, Error>>,
+    deadline: Option<Instant>,
+) -> Result<Output, Error> {
+    let mut messages = observe_list(route, call.clone(), running);
+    let first = tokio::select! {
+        biased;
+        first = messages.next() => first.transpose()?,
+        status = until_interrupted(call, Lifetime::List, deadline) => return Err(status.into()),
+    };
+
+    let messages: Responses<Bytes> = Box::pin(stream::iter(first.map(Ok)).chain(messages));
+    let messages = call.tenant().meter(messages);
+    Ok(Output::Stream(supervise(call.clone(), Lifetime::List, messages, deadline, None)))
+}
+
+/// Produces all messages of a list as one recorded request. The time between a message and the next poll is the client's.
+fn observe_list(
+    route: &'static str,
+    call: Call,
+    running: BoxFuture<'static, Result<Output, Error>>,
+) -> Responses<Bytes> {
+    // Without a buffer, `send` returns only after its message was taken, so nothing is read ahead of the client.
+    let (mut sender, receiver) = mpsc::channel::<Bytes>(0);
+    let produce = async move {
+        let mut messages = running.await?.into_stream();
+        while let Some(message) = messages.next().await {
+            // The receiver lives as long as this future.
+            let _ = Recorder::wait_for_client(sender.send(message?)).await;
+        }
+        Ok::<(), Error>(())
+    };
+
+    let failure: Responses<Bytes> = Box::pin(async_stream::stream! {
+        let produce = std::pin::pin!(produce);
+        if let Err(error) = observe(route, &call, produce).await {
+            yield Err(error);
+        }
+    });
+    Box::pin(stream::select(receiver.map(Ok), failure))
 }
 
 /// Returns the error that the client gets. Clients take "no leader" for an outage, so only a gateway that is cut off
@@ -205,13 +267,14 @@ fn reported(call: &Call, error: Error) -> Error {
 /// Ends a stream when its call is interrupted, and keeps its permit until then.
 fn supervise(
     call: Call,
+    lifetime: Lifetime,
     mut messages: Responses<Bytes>,
     deadline: Option<Instant>,
     permit: Option<Claim>,
 ) -> Responses<Bytes> {
     Box::pin(async_stream::stream! {
         let _permit = permit;
-        let mut interrupted = std::pin::pin!(until_interrupted(&call, deadline));
+        let mut interrupted = std::pin::pin!(until_interrupted(&call, lifetime, deadline));
         loop {
             let next = tokio::select! {
                 biased;
@@ -231,11 +294,15 @@ fn supervise(
     })
 }
 
-async fn until_interrupted(call: &Call, deadline: Option<Instant>) -> Status {
+/// Waits until a call must end, and returns its error. A stopping gateway finishes its lists.
+async fn until_interrupted(call: &Call, lifetime: Lifetime, deadline: Option<Instant>) -> Status {
+    let server = call.server();
     tokio::select! {
         biased;
-        status = call.server().until_unavailable(call.requires_leader()) => status,
+        () = server.stopping.cancelled(), if lifetime == Lifetime::Long => Status::STOPPED,
+        () = server.until_cut_off(), if call.requires_leader() => Status::NO_LEADER,
         () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Status::DEADLINE_EXCEEDED,
+        else => std::future::pending().await,
     }
 }
 

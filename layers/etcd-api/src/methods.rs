@@ -6,7 +6,7 @@ use plinth_etcd::{Code, Encoding, Status};
 use super::call::Call;
 use super::error::Error;
 use super::input::Input;
-use super::output::Output;
+use super::output::{Output, Streamed as _};
 use super::{accounts, auth, cluster, election, hash, kv, lease, lock, probes, snapshot, watch};
 
 /// The sides of a method that send many messages.
@@ -17,30 +17,40 @@ pub(super) enum Shape {
     Bidirectional,
 }
 
+/// Decides a call's limits, whether it is timed, and what interrupts it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lifetime {
+    /// The call has one response, which the gateway sends as soon as it can.
+    Short,
+    /// A short read whose response is a stream, and takes as long as its client needs. Clients do not repeat it.
+    List,
+    /// Any other stream, or a call that waits for other clients, or reads or rewrites all keys.
+    Long,
+}
+
 /// A method of the API.
 pub(super) struct Method {
     pub(super) grpc_path: &'static str,
     pub(super) shape: Shape,
     /// The path in the JSON API, which also names the method in metrics, traces and logs.
     pub(super) route: &'static str,
-    /// True for streams, and for calls that wait for other clients, or read or rewrite all keys.
-    pub(super) is_long: bool,
+    pub(super) lifetime: Lifetime,
     pub(super) run: fn(Call, Input) -> BoxFuture<'static, Result<Output, Error>>,
 }
 
 macro_rules! method {
     (unary $grpc:literal, $route:literal, $handler:path) => {
-        method!(@single $grpc, $route, false, $handler)
+        method!(@single $grpc, $route, Short, $handler)
     };
     (waiting $grpc:literal, $route:literal, $handler:path) => {
-        method!(@single $grpc, $route, true, $handler)
+        method!(@single $grpc, $route, Long, $handler)
     };
-    (@single $grpc:literal, $route:literal, $is_long:literal, $handler:path) => {
+    (@single $grpc:literal, $route:literal, $lifetime:ident, $handler:path) => {
         Method {
             grpc_path: $grpc,
             shape: Shape::Unary,
             route: $route,
-            is_long: $is_long,
+            lifetime: Lifetime::$lifetime,
             run: |call, input| {
                 Box::pin(async move {
                     let encoding = input.encoding;
@@ -56,7 +66,7 @@ macro_rules! method {
             grpc_path: $grpc,
             shape: Shape::Unary,
             route: $route,
-            is_long: false,
+            lifetime: Lifetime::Short,
             run: |call, input| {
                 Box::pin(async move {
                     let encoding = input.encoding;
@@ -71,7 +81,7 @@ macro_rules! method {
             grpc_path: $grpc,
             shape: Shape::ServerStream,
             route: $route,
-            is_long: true,
+            lifetime: Lifetime::Long,
             run: |call, input| {
                 Box::pin(async move {
                     let encoding = input.encoding;
@@ -82,12 +92,28 @@ macro_rules! method {
             },
         }
     };
+    // The dispatcher applies the user's limit of bytes to a list, so that those pauses are not timed.
+    (list $grpc:literal, $route:literal, $handler:path) => {
+        Method {
+            grpc_path: $grpc,
+            shape: Shape::ServerStream,
+            route: $route,
+            lifetime: Lifetime::List,
+            run: |call, input| {
+                Box::pin(async move {
+                    let encoding = input.encoding;
+                    let messages = $handler(call.clone(), input.first().await?).await?;
+                    Ok(Output::Stream(messages.encoded(call, encoding)))
+                })
+            },
+        }
+    };
     (bidirectional $grpc:literal, $route:literal, $handler:path) => {
         Method {
             grpc_path: $grpc,
             shape: Shape::Bidirectional,
             route: $route,
-            is_long: true,
+            lifetime: Lifetime::Long,
             run: |call, input| {
                 Box::pin(async move {
                     let encoding = input.encoding;
@@ -106,7 +132,7 @@ pub(super) const METHODS: &[Method] = &[
     method!(encoding "/etcdserverpb.KV/Txn", "/v3/kv/txn", kv::txn),
     method!(encoding "/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterange", kv::delete_range),
     method!(unary "/etcdserverpb.KV/Compact", "/v3/kv/compaction", kv::compact),
-    method!(server_stream "/etcdserverpb.KV/RangeStream", "/v3/kv/rangestream", kv::range_output::range_stream),
+    method!(list "/etcdserverpb.KV/RangeStream", "/v3/kv/rangestream", kv::range_output::range_stream),
     method!(bidirectional "/etcdserverpb.Watch/Watch", "/v3/watch", watch::watch),
     method!(bidirectional "/etcdserverpb.Lease/LeaseKeepAlive", "/v3/lease/keepalive", lease::keep_alive),
     method!(unary "/etcdserverpb.Lease/LeaseGrant", "/v3/lease/grant", lease::grant),

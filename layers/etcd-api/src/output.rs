@@ -70,6 +70,13 @@ impl Output {
         })))
     }
 
+    pub(super) fn into_stream(self) -> Responses<Bytes> {
+        match self {
+            Output::Single(message) => Box::pin(futures::stream::iter([Ok(message)])),
+            Output::Stream(messages) | Output::Pieces(messages) => messages,
+        }
+    }
+
     pub(super) fn into_response(self, call: &Call, encoding: Encoding) -> Response<Body> {
         let may_hold_memory = !matches!(self, Output::Single(_)) || call.has_outgoing();
         let body = match self {

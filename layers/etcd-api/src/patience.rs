@@ -13,7 +13,31 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(15);
 pub(super) const RETRY: Duration = Duration::from_millis(250);
 
 /// Repeats a step while it fails for a passing reason. The step must be safe to repeat after an unknown outcome.
-pub(super) async fn patiently<T, F>(mut step: impl FnMut() -> F) -> Result<T, Error>
+pub(super) fn patiently<T, F>(step: impl FnMut() -> F) -> impl Future<Output = Result<T, Error>>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    repeat(step, |status| is_outage(status) || *status == Status::TOO_MANY_REQUESTS)
+}
+
+/// As [`patiently`], for the first step of a call, which overload refuses at once.
+pub(super) fn through_outages<T, F>(
+    step: impl FnMut() -> F,
+) -> impl Future<Output = Result<T, Error>>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    repeat(step, is_outage)
+}
+
+fn is_outage(status: &Status) -> bool {
+    *status == Status::NO_LEADER || *status == Status::TIMEOUT
+}
+
+async fn repeat<T, F>(
+    mut step: impl FnMut() -> F,
+    is_passing: fn(&Status) -> bool,
+) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {
@@ -24,7 +48,7 @@ where
             Err(error) => error,
         };
         let status = error.status();
-        if ![Status::NO_LEADER, Status::TIMEOUT, Status::TOO_MANY_REQUESTS].contains(status) {
+        if !is_passing(status) {
             return Err(error);
         }
         if began.elapsed() >= PATIENCE {

@@ -2,10 +2,11 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, ready};
+use futures::future::{BoxFuture, join, ready};
 use http::{Request, Response};
 use parking_lot::Mutex;
 use plinth_runtime::Stream;
@@ -15,7 +16,7 @@ use plinth_service::{
 use plinth_status::client_certificates::ClientCertificates;
 use plinth_telemetry::MetricError;
 use plinth_tls::Refusal;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::authority::WithoutAuthority;
 use super::config::EtcdPort;
@@ -36,8 +37,11 @@ const STREAM_WINDOW: u32 = 256 << 10;
 /// this window. A client sends each lease renewal or watch request in a frame of its own, of 7 bytes or more, and their
 /// handlers stop reading during a recovery. A stream window full of such frames must fit.
 const CONNECTION_WINDOW: u32 = 2 * 256 * STREAM_WINDOW.div_ceil(7);
-/// The time for calls in flight to finish when the gateway stops.
-const DRAIN: Duration = Duration::from_millis(500);
+/// The time for writes in flight to finish when the gateway stops.
+const WRITE_DRAIN: Duration = Duration::from_millis(500);
+/// The time for all responses to be sent. It is as long as the node's other services wait for the gateway, because Go's
+/// client does not repeat a RangeStream.
+const DRAIN: Duration = Duration::from_millis(1_500);
 /// The most refused certificates that are logged in each [`REFUSAL_WINDOW`].
 const LOGGED_REFUSALS: u64 = 20;
 const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
@@ -79,10 +83,15 @@ impl EtcdService {
         self.port.connection_counter()
     }
 
-    /// Closes the port, ends all streams, and waits briefly for the other calls. Clients continue at another gateway.
-    pub async fn stop(self) {
+    /// Closes the port, ends the calls that could run indefinitely, and waits briefly for the others. Clients continue
+    /// at another gateway. `after_writes` runs once the writes have had their time, while long lists are still sent.
+    pub async fn stop<T>(self, after_writes: impl Future<Output = T>) -> T {
         self.server.stopping.cancel();
-        self.port.drain(DRAIN).await;
+        let mut drained = pin!(self.port.drain(DRAIN));
+        if timeout(WRITE_DRAIN, &mut drained).await.is_ok() {
+            return after_writes.await;
+        }
+        join(drained, after_writes).await.1
     }
 }
 

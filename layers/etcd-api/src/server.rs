@@ -7,7 +7,6 @@ use std::time::Duration;
 use plinth_data::memory::ResponseBudget;
 use plinth_data::pool::Pool;
 use plinth_data::shared_messages::SharedMessages;
-use plinth_etcd::Status;
 use plinth_service::SharedShell;
 use plinth_status::etcd_members::{EtcdMembers, EtcdSurvey};
 use plinth_types::ServiceRef;
@@ -151,14 +150,10 @@ impl Server {
         *self.is_cut_off.borrow()
     }
 
-    /// Waits until a long call must end, and returns the error that sends its client to another gateway.
-    pub(super) async fn until_unavailable(&self, requires_leader: bool) -> Status {
-        let mut is_cut_off = self.is_cut_off.subscribe();
-        tokio::select! {
-            biased;
-            () = self.stopping.cancelled() => Status::STOPPED,
-            _ = is_cut_off.wait_for(|is_cut_off| *is_cut_off), if requires_leader => Status::NO_LEADER,
-        }
+    /// Waits until the gateway [is cut off](Server::is_cut_off).
+    pub(super) async fn until_cut_off(&self) {
+        // This fails only without a sender, and `self` has one.
+        let _ = self.is_cut_off.subscribe().wait_for(|is_cut_off| *is_cut_off).await;
     }
 }
 

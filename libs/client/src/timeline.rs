@@ -94,6 +94,9 @@ struct Timeline {
     /// The number of live guards of each stage. A request may make many reads concurrently.
     guards: [u16; STAGES],
     contended_key: Option<Key>,
+    /// True during [`exclude`].
+    is_excluding: bool,
+    excluded: Duration,
 }
 
 tokio::task_local! {
@@ -105,6 +108,11 @@ fn update<T>(change: impl FnOnce(&mut Timeline) -> T) -> Option<T> {
     let updated = TIMELINE.try_with(|timeline| {
         let (timeline, now) = (&mut *timeline.borrow_mut(), Instant::now());
         let elapsed = now - std::mem::replace(&mut timeline.charged_until, now);
+
+        if timeline.is_excluding {
+            timeline.excluded += elapsed;
+            return change(timeline);
+        }
 
         let current = timeline.guards.iter().position(|guards| *guards > 0);
         let micros = &mut timeline.micros[current.unwrap_or(Stage::Gateway as usize)];
@@ -122,6 +130,8 @@ pub fn record<F: Future>(began: Instant, request: F) -> impl Future<Output = F::
         micros: [0; STAGES],
         guards: [0; STAGES],
         contended_key: None,
+        is_excluding: false,
+        excluded: Duration::ZERO,
     };
     TIMELINE.scope(RefCell::new(timeline), request)
 }
@@ -141,6 +151,24 @@ impl Drop for StageGuard {
     fn drop(&mut self) {
         update(|it| it.guards[self.0 as usize] = it.guards[self.0 as usize].saturating_sub(1));
     }
+}
+
+/// Waits for something that is not part of the request's duration, such as a client that reads its response slowly.
+pub async fn exclude<T>(wait: impl Future<Output = T>) -> T {
+    update(|it| it.is_excluding = true);
+    let output = wait.await;
+    update(|it| it.is_excluding = false);
+    output
+}
+
+/// Returns the time that the request has spent in [`exclude`] until `now`.
+#[must_use]
+pub fn excluded_time(now: Instant) -> Duration {
+    let excluded = TIMELINE.try_with(|timeline| {
+        let Timeline { is_excluding, excluded, charged_until, .. } = *timeline.borrow();
+        if is_excluding { excluded + (now - charged_until) } else { excluded }
+    });
+    excluded.unwrap_or_default()
 }
 
 /// Moves the time spent so far in the stages `from` to the stage `to`, once the true reason for the wait is known.
@@ -213,6 +241,8 @@ mod tests {
                 wait(Stage::ReadVersion, 10)
             );
             tokio::time::sleep(Duration::from_millis(3)).await;
+            exclude(tokio::time::sleep(Duration::from_secs(9))).await;
+            assert_eq!(excluded_time(Instant::now()), Duration::from_secs(9));
             stage_times()
         });
 

@@ -10,6 +10,7 @@
 //! | `port` | the settings and the handler of a port |
 //! | `response_body` | reports how much of a response has been written |
 //! | `activity` | decides when a connection is idle, or its client has stopped reading |
+//! | `reset` | ends one HTTP/2 stream without its connection |
 //! | `request_body` | drains a refused upload |
 //! | `upgrade` | hands a connection over to another protocol |
 //! | `cork`, `write_timeout` | batch the writes to a socket, and limit their time |
@@ -21,6 +22,7 @@ mod cork;
 mod port;
 mod preface;
 mod request_body;
+mod reset;
 mod response_body;
 #[cfg(test)]
 mod tests;

@@ -118,10 +118,11 @@ async fn run(host: Host, mut config: Config, etcd: Option<EtcdPort>) -> Exit {
 
         context.stopping().await;
         let finish = async {
-            if let Some(etcd) = etcd {
-                etcd.stop().await;
+            let backup = gateway.finish_backup_on_exit();
+            match etcd {
+                Some(etcd) => etcd.stop(backup).await,
+                None => backup.await,
             }
-            gateway.finish_backup_on_exit().await
         };
         let (finished, ()) = join(finish, database.save_lease_clock_before_exit()).await;
         if let Some(why) = finished.and_then(|it| it.missing(plinth_backup::format_point)) {

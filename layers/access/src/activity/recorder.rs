@@ -147,6 +147,11 @@ impl Recorder {
         timeline::record(began, DETAILS.scope(RefCell::default(), observed))
     }
 
+    /// Waits for the client of the current request, which does not count towards the request's duration.
+    pub async fn wait_for_client<T>(wait: impl Future<Output = T>) -> T {
+        timeline::exclude(wait).await
+    }
+
     /// Names the caller of the current request. A request that is refused before this is not recorded.
     pub fn admitted(principal: &Principal) {
         let _ = DETAILS.try_with(|details| {
@@ -179,7 +184,8 @@ impl Recorder {
             return;
         };
         let ended = Instant::now();
-        let (now, duration) = (ended - self.started, ended - request.began);
+        let now = ended - self.started;
+        let duration = (ended - request.began).saturating_sub(timeline::excluded_time(ended));
 
         // A request counts as one conflict, however many attempts it has lost.
         let contended = timeline::contended_key().map(|key| Subject { key, is_range: false });

@@ -21,6 +21,7 @@ use crate::call::{Call, Effect, Responses};
 use crate::convert::etcd_revision;
 use crate::error::Error;
 use crate::output::Output;
+use crate::patience::through_outages;
 
 /// A Range up to this size is read only once.
 const WHOLE_BYTES: usize = 8 << 20;
@@ -62,14 +63,9 @@ pub(crate) async fn range_stream(
     call: Call,
     request: RangeRequest,
 ) -> Result<Responses<RangeStreamResponse>, Error> {
-    let scoped = call.admit(Effect::Read).await?;
-    let keys = validate_range(&request)?;
-    let view = range::view_of(&scoped, &request, &keys).await?;
-    let mut reader = Reader::new(&view).await?;
-    let (mut last, unfinished) = read_first(&call, &mut reader, request, &keys, PART_BYTES).await?;
-    call.keep(reader.finish());
+    // Go's client repeats a Range after an outage, but never a RangeStream.
+    let (mut last, unfinished) = through_outages(|| begin_stream(&call, request.clone())).await?;
 
-    let call = call.clone();
     Ok(Box::pin(async_stream::try_stream! {
         if let Some(query) = unfinished {
             // It is not known whether another row follows these, so the last one is left to the next part.
@@ -88,6 +84,21 @@ pub(crate) async fn range_stream(
         }
         yield RangeStreamResponse { range_response: Some(last) };
     }))
+}
+
+/// Reads the first part of a stream, as [`read_first`] does, and keeps its memory for the first message.
+async fn begin_stream(
+    call: &Call,
+    request: RangeRequest,
+) -> Result<(RangeResponse, Option<Box<Query>>), Error> {
+    let scoped = call.admit(Effect::Read).await?;
+    let keys = validate_range(&request)?;
+    let view = range::view_of(&scoped, &request, &keys).await?;
+    let mut reader = Reader::new(&view).await?;
+
+    let first = read_first(call, &mut reader, request, &keys, PART_BYTES).await?;
+    call.keep(reader.finish());
+    Ok(first)
 }
 
 /// Reads about the first `bytes` of a response. If that is not all, also returns its query, and the field `more` is not final.

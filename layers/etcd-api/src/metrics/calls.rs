@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::call::Responses;
 use crate::error::Error;
-use crate::methods::{METHODS, Method, Shape};
+use crate::methods::{Lifetime, METHODS, Method, Shape};
 use crate::output::Output;
 
 /// The methods whose calls are proposals to Raft in etcd.
@@ -41,7 +41,10 @@ struct MethodSeries {
 /// One call in flight. It is counted as handled when this is dropped.
 pub(crate) struct CallMeter {
     series: Arc<MethodSeries>,
+    /// The start of the call, postponed by each wait for its client.
     began: Instant,
+    /// When a timed call handed over a message, until its client is ready for the next.
+    paused_at: Option<Instant>,
     /// `None` until the call ends by itself. Without a result, its client has cancelled it.
     result: Option<Code>,
 }
@@ -60,7 +63,7 @@ impl CallMetrics {
         )?;
         let seconds = metrics.histogram_vec(
             "grpc_server_handling_seconds",
-            "The duration of calls, except for streams, locks, campaigns and hashes",
+            "The duration of calls without the waits for their clients to read, except for locks, campaigns, hashes, and streams other than RangeStream",
             &LATENCY_SECONDS,
             &["grpc_type", "grpc_service", "grpc_method"],
         )?;
@@ -84,7 +87,8 @@ impl CallMetrics {
                 started: started.with_label_values(&labels),
                 succeeded: handled.with_label_values(&[shape, service, name, "OK"]),
                 handled: handled.clone(),
-                seconds: (!method.is_long).then(|| seconds.with_label_values(&labels)),
+                seconds: (method.lifetime != Lifetime::Long)
+                    .then(|| seconds.with_label_values(&labels)),
                 failed_proposals: PROPOSALS.contains(&name).then(|| failed_proposals.clone()),
                 sent_bytes: sent_bytes.clone(),
             })
@@ -96,7 +100,7 @@ impl CallMetrics {
     pub(crate) fn begin(&self, index: usize) -> CallMeter {
         let series = Arc::clone(&self.methods[index]);
         series.started.inc();
-        CallMeter { series, began: Instant::now(), result: None }
+        CallMeter { series, began: Instant::now(), paused_at: None, result: None }
     }
 
     pub(crate) fn received_bytes(&self) -> Counter {
@@ -132,10 +136,20 @@ impl CallMeter {
 
     fn follow(mut self, mut messages: Responses<Bytes>) -> Responses<Bytes> {
         Box::pin(stream::poll_fn(move |task| {
+            self.end_pause();
             let next = ready!(messages.poll_next_unpin(task));
             self.record(next.as_ref().map(Result::as_ref));
+            if self.series.seconds.is_some() {
+                self.paused_at = Some(Instant::now());
+            }
             Poll::Ready(next)
         }))
+    }
+
+    fn end_pause(&mut self) {
+        if let Some(paused_at) = self.paused_at.take() {
+            self.began += paused_at.elapsed();
+        }
     }
 
     /// Records a message, an error, or with `None` the end of the response.
@@ -150,6 +164,7 @@ impl CallMeter {
 
 impl Drop for CallMeter {
     fn drop(&mut self) {
+        self.end_pause();
         let series = &*self.series;
         if let Some(seconds) = &series.seconds {
             seconds.observe(self.began.elapsed().as_secs_f64());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use plinth_access::rate::Purpose;
 use plinth_api::ErrorCode;
 use plinth_api::storage::ChangeFilter;
 use plinth_data::LatestChange;
@@ -77,7 +78,7 @@ pub(super) async fn prepare(
                 command => command?,
             },
             Some(WatchAction::Cancel(cancel)) => Command::Cancel(cancel.watch_id),
-            Some(WatchAction::Progress(_)) => match opener.latest().await {
+            Some(WatchAction::Progress(_)) => match opener.latest_for(Purpose::Progress).await {
                 // A standby has no watches to report on, and their cancellations must still be sent.
                 Err(error) if error.is_from_standby() => continue,
                 latest => Command::Progress(latest?.last_change),
@@ -106,11 +107,15 @@ struct Opener<'a> {
 
 impl Opener<'_> {
     async fn latest(&mut self) -> Result<LatestChange, Error> {
+        self.latest_for(Purpose::Ordinary).await
+    }
+
+    async fn latest_for(&mut self, purpose: Purpose) -> Result<LatestChange, Error> {
         if let Some((latest, _)) = self.latest {
             return Ok(latest);
         }
         let call = self.call;
-        let read = || async move { Ok(call.admit(Effect::Read).await?.latest_change().await?) };
+        let read = || async move { Ok(call.admit_read(purpose).await?.latest_change().await?) };
         let latest = patiently(read).await?;
         self.latest = Some((latest, Instant::now()));
         Ok(latest)

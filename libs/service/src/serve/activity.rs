@@ -1,13 +1,15 @@
 //! Follows the responses of one connection, to notice a client that has stopped reading.
 //!
 //! An HTTP/2 client can stall one stream by flow control while its socket stays healthy. hyper then keeps the response and
-//! polls nothing of ours, so only closing the connection frees the memory.
+//! polls nothing of ours. The server frees that memory by closing the connection, after which clients repeat their reads and
+//! resume their watches. They take the reset of a stream for final, so a handler must [ask for it](StallPolicy::prefers_reset).
 //!
 //! A response is *behind* while hyper holds data of it, so a watch that waits for events is not. It *progresses* with
 //! every [`PROGRESS_BYTES`] that are written. Only the time without progress is limited, so a large response may take as long
 //! as its client needs. One timer serves the connection, and runs only while a response is behind.
 
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -16,6 +18,8 @@ use parking_lot::{Mutex, MutexGuard};
 use slab::Slab;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep};
+
+use super::reset::ResetGuard;
 
 /// The longest time without progress.
 pub(super) const STALL_LIMIT: Duration = Duration::from_secs(30);
@@ -33,7 +37,7 @@ const SLOW_READER_GRACE: Duration = Duration::from_secs(10);
 /// Stalls are counted in ticks rather than by the clock, so that a pause of this process is not blamed on the client.
 const TICK: Duration = Duration::from_millis(250);
 
-/// How soon a client that has stopped reading a response loses its connection.
+/// How soon a client that has stopped reading a response loses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
     /// Never, as long as its socket stays healthy.
@@ -48,6 +52,12 @@ pub enum Urgency {
 pub trait StallPolicy: Send + Sync {
     /// Returns the current urgency. The server asks repeatedly while the response makes no progress.
     fn urgency(&self) -> Urgency;
+
+    /// Returns true if a stall should end only the response's HTTP/2 stream. The connection is still closed if that
+    /// frees nothing, as when the socket is full too.
+    fn prefers_reset(&self) -> bool {
+        false
+    }
 }
 
 /// The requests of one connection, each until the last byte of its response has been written.
@@ -72,6 +82,10 @@ struct Progress {
     /// The permit of an HTTP/2 stream.
     permit: Option<OwnedSemaphorePermit>,
     policy: Option<Arc<dyn StallPolicy>>,
+    /// Present while a stall would end only this stream.
+    reset: Option<ResetGuard>,
+    /// The stream's task, while it waits in [`Exchange::poll_may_end`].
+    ending: Option<Waker>,
     /// True once no further chunk can come. hyper drops a body long before the client has read its last chunk.
     is_complete: bool,
     /// The chunks that hyper holds.
@@ -92,7 +106,7 @@ impl Activity {
     /// Registers a request, with its permit if it is an HTTP/2 stream.
     pub(super) fn begin(self: &Arc<Self>, permit: Option<OwnedSemaphorePermit>) -> Exchange {
         let key = self.state().responses.insert(Progress { permit, ..Progress::default() });
-        Exchange { activity: Arc::clone(self), key }
+        Exchange { activity: Arc::clone(self), key, is_resettable: false }
     }
 
     /// Returns true if a request was in flight at any time since the last call.
@@ -101,12 +115,12 @@ impl Activity {
         std::mem::take(&mut state.was_used) || !state.responses.is_empty()
     }
 
-    /// Waits until a response has made no progress for too long. Poll it after each poll of the connection, in the same task.
-    pub(super) async fn until_stalled(&self) {
+    /// Waits until a stalled response requires closing the connection. Poll it after each poll of the connection, in the same task.
+    pub(super) async fn until_stalled(&self, client: SocketAddr) {
         loop {
             poll_fn(|task| self.state().poll_behind(task)).await;
             sleep(TICK).await;
-            if self.state().tick() {
+            if self.state().tick(client) {
                 return;
             }
         }
@@ -124,40 +138,33 @@ impl State {
     }
 
     /// Counts one tick, and returns true if the connection must be closed.
-    fn tick(&mut self) -> bool {
+    fn tick(&mut self, client: SocketAddr) -> bool {
         let is_slow_reader = self.read_slowly_at.is_some_and(|at| at.elapsed() < SLOW_READER_GRACE);
-        let mut behind = self.responses.iter_mut().filter(|(_, response)| response.chunks > 0);
 
-        behind.any(|(_, response)| {
-            response.behind_for += TICK;
-            response.stalled_for += TICK;
-            if response.stalled_for < URGENT_STALL_LIMIT {
-                return false;
+        for (_, response) in &mut self.responses {
+            if response.chunks == 0 || !response.tick(is_slow_reader) {
+                continue;
             }
+            let Some(reset) = response.reset.take() else { return true };
 
-            match response.policy.as_ref().map_or(Urgency::Normal, |policy| policy.urgency()) {
-                // The client may still be reading what the buffers on the way have taken.
-                Urgency::High if !is_slow_reader => {
-                    let buffered_mib = response.total.min(BUFFERED_BYTES) as u64 >> 20;
-                    response.stalled_for >= URGENT_STALL_LIMIT + Duration::from_secs(buffered_mib)
-                }
-                // A complete response no longer counts against its handler's limits, so it cannot stay forever.
-                Urgency::None if !response.is_complete => {
-                    response.stalled_for = Duration::ZERO;
-                    false
-                }
-                _ => response.stalled_for >= STALL_LIMIT,
-            }
-        })
+            // If the reset does not free the chunks, the response stalls again and closes the connection.
+            tracing::warn!(%client, "cancelling a response that its client does not read");
+            drop(reset);
+            response.stalled_for = Duration::ZERO;
+        }
+        false
     }
 
-    /// Resets a response that has caught up, and forgets it if it is complete.
+    /// Clears the counters of a response that has caught up, and forgets it if it is complete.
     fn settle(&mut self, key: usize) {
         let response = &mut self.responses[key];
         if response.chunks > 0 {
             return;
         }
         (response.written, response.behind_for, response.stalled_for) = Default::default();
+        if let Some(task) = response.ending.take() {
+            task.wake();
+        }
 
         if response.is_complete {
             self.responses.remove(key);
@@ -166,15 +173,66 @@ impl State {
     }
 }
 
+impl Progress {
+    /// Counts one tick of a response that is behind, and returns true if it has stalled for too long.
+    fn tick(&mut self, is_slow_reader: bool) -> bool {
+        self.behind_for += TICK;
+        self.stalled_for += TICK;
+        if self.stalled_for < URGENT_STALL_LIMIT {
+            return false;
+        }
+
+        match self.policy.as_ref().map_or(Urgency::Normal, |policy| policy.urgency()) {
+            // The client may still be reading what the buffers on the way have taken.
+            Urgency::High if !is_slow_reader => {
+                let buffered_mib = self.total.min(BUFFERED_BYTES) as u64 >> 20;
+                self.stalled_for >= URGENT_STALL_LIMIT + Duration::from_secs(buffered_mib)
+            }
+            // A reset harms no other request, so the pause so far counts once the memory is needed.
+            Urgency::None if self.reset.is_some() => false,
+            // A complete response no longer counts against its handler's limits, so it cannot stay forever.
+            Urgency::None if !self.is_complete => {
+                self.stalled_for = Duration::ZERO;
+                false
+            }
+            _ => self.stalled_for >= STALL_LIMIT,
+        }
+    }
+}
+
 /// One request, until the body of its response is dropped.
 pub(super) struct Exchange {
     activity: Arc<Activity>,
     key: usize,
+    is_resettable: bool,
 }
 
 impl Exchange {
-    pub(super) fn set_policy(&self, policy: Arc<dyn StallPolicy>) {
-        self.activity.state().responses[self.key].policy = Some(policy);
+    /// Call this in the task that sends the response.
+    pub(super) fn set_policy(&mut self, policy: Arc<dyn StallPolicy>) {
+        let reset = if policy.prefers_reset() { ResetGuard::of_current_stream() } else { None };
+        self.is_resettable = reset.is_some();
+
+        let mut state = self.activity.state();
+        let response = &mut state.responses[self.key];
+        response.policy = Some(policy);
+        response.reset = reset;
+    }
+
+    /// Waits until hyper may learn that the body has ended. The stream's task ends with the body, and nothing can reset
+    /// the stream after that, so a response that prefers a reset first writes all its data.
+    pub(super) fn poll_may_end(&self, task: &Context<'_>) -> Poll<()> {
+        if !self.is_resettable {
+            return Poll::Ready(());
+        }
+
+        let mut state = self.activity.state();
+        let response = &mut state.responses[self.key];
+        if response.chunks == 0 {
+            return Poll::Ready(());
+        }
+        response.ending = Some(task.waker().clone());
+        Poll::Pending
     }
 
     /// Registers a chunk that is handed to hyper.
@@ -198,7 +256,9 @@ impl Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         let mut state = self.activity.state();
-        state.responses[self.key].is_complete = true;
+        let response = &mut state.responses[self.key];
+        response.is_complete = true;
+        response.reset = None;
         state.settle(self.key);
     }
 }

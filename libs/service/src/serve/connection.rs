@@ -22,6 +22,7 @@ use super::activity::{Activity, STALL_LIMIT};
 use super::cork::Cork;
 use super::port::{Handler, Handshake, Peer, PortSettings};
 use super::request_body::RequestBody;
+use super::reset::until_reset;
 use super::response_body::ResponseBody;
 use super::upgrade::Upgrade;
 use super::write_timeout::WriteTimeout;
@@ -45,7 +46,7 @@ struct StreamExecutor(Scope);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
     fn execute(&self, stream: F) {
-        drop(self.0.spawn("HTTP/2 stream", stream));
+        drop(self.0.spawn("HTTP/2 stream", until_reset(stream)));
     }
 }
 
@@ -135,7 +136,7 @@ impl<H: Handler> Protocols<H> {
         tokio::select! {
             biased;
             result = socket.drive(connection.as_mut()) => return result,
-            () = activity.until_stalled() => {
+            () = activity.until_stalled(peer.address) => {
                 tracing::warn!(client = %peer.address, "closing the connection of a client that does not read its responses");
                 return Ok(());
             }
@@ -178,7 +179,7 @@ impl<H: Handler> Protocols<H> {
             // This reason tells the client that the request had no effect.
             return Either::Left(ready(Err(h2::Reason::REFUSED_STREAM.into())));
         };
-        let exchange = activity.begin(permit);
+        let mut exchange = activity.begin(permit);
 
         // hyper omits the body of a response to HEAD only with HTTP/1.
         let has_body = !is_http2 || request.method() != Method::HEAD;

@@ -5,19 +5,22 @@ use std::task::{Context, Poll, ready};
 
 use axum::BoxError;
 use bytes::{Buf, Bytes};
+use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 
 use super::activity::{ChunkMeter, Exchange};
 
-/// A handler's body, or none for a response to HEAD.
+/// A handler's body.
 pub(super) struct ResponseBody<B> {
+    /// `None` after its last data, and for a response to HEAD.
     body: Option<B>,
+    trailers: Option<HeaderMap>,
     exchange: Exchange,
 }
 
 impl<B> ResponseBody<B> {
     pub(super) fn new(body: Option<B>, exchange: Exchange) -> ResponseBody<B> {
-        ResponseBody { body, exchange }
+        ResponseBody { body, trailers: None, exchange }
     }
 }
 
@@ -29,15 +32,25 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin> Body for ResponseBody
         mut self: Pin<&mut Self>,
         task: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Chunk>, BoxError>>> {
-        let Some(body) = &mut self.body else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(body).poll_frame(task));
+        if let Some(body) = &mut self.body {
+            match ready!(Pin::new(body).poll_frame(task)) {
+                Some(Ok(frame)) if frame.is_data() => {
+                    let track = |data| Chunk { data, meter: self.exchange.add_chunk() };
+                    return Poll::Ready(Some(Ok(frame.map_data(track))));
+                }
+                Some(Ok(frame)) => self.trailers = frame.into_trailers().ok(),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
+                None => {}
+            }
+            self.body = None;
+        }
 
-        let track = |data| Chunk { data, meter: self.exchange.add_chunk() };
-        Poll::Ready(frame.map(|frame| frame.map(|it| it.map_data(track)).map_err(Into::into)))
+        ready!(self.exchange.poll_may_end(task));
+        Poll::Ready(self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(B::is_end_stream)
+        self.trailers.is_none() && self.body.as_ref().is_none_or(B::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {

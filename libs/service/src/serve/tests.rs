@@ -1,13 +1,15 @@
 //! HTTP/2 connections, over pipes in memory and with a paused clock.
 
 use std::convert::Infallible;
-use std::future::{pending, poll_fn};
+use std::future::{pending, poll_fn, ready};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
+use axum::extract::Path;
 use axum::routing::get;
+use axum::{Extension, Router};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use h2::client::{ResponseFuture, SendRequest};
@@ -17,16 +19,34 @@ use tokio::io::{DuplexStream, duplex};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::PortSettings;
 use super::activity::STALL_LIMIT;
 use super::connection::{IDLE_LIMIT, Protocols};
+use super::{PortSettings, StallPolicy, Urgency};
 use crate::connections::Connections;
 use crate::extract::BODY_TIME;
 
 const LARGE: usize = 1 << 20;
 
+/// Lets a response pause until its memory is needed.
+#[derive(Default)]
+struct ListPolicy {
+    is_needed: AtomicBool,
+}
+
+impl StallPolicy for ListPolicy {
+    fn urgency(&self) -> Urgency {
+        if self.is_needed.load(Ordering::Relaxed) { Urgency::High } else { Urgency::None }
+    }
+
+    fn prefers_reset(&self) -> bool {
+        true
+    }
+}
+
 struct Server {
     protocols: Arc<Protocols<Router>>,
+    /// The policy of `/list/{pieces}`.
+    lists: Arc<ListPolicy>,
     scope: Scope,
     _guard: ScopeGuard,
 }
@@ -35,7 +55,14 @@ impl Server {
     fn new() -> Server {
         let events = || stream::iter([Ok::<_, Infallible>("first")]).chain(stream::pending());
         let pieces = || stream::iter((0..16).map(|_| Ok::<_, Infallible>(vec![0; LARGE / 16])));
+        let lists = Arc::new(ListPolicy::default());
+        let policy = Arc::downgrade(&lists);
+        let list = move |Path(count): Path<usize>| {
+            let policy: Arc<dyn StallPolicy> = policy.upgrade().unwrap();
+            ready((Extension(policy), Body::from_stream(pieces().take(count))))
+        };
         let router = Router::new()
+            .route("/list/{pieces}", get(list))
             .route("/small", get(async || "hello"))
             .route("/large", get(async move || Body::from_stream(pieces())))
             .route("/events", get(async move || Body::from_stream(events())))
@@ -43,7 +70,7 @@ impl Server {
         let (scope, guard) = Scope::new();
         let protocols =
             Arc::new(Protocols::new(scope.clone(), PortSettings::default(), None, router));
-        Server { protocols, scope, _guard: guard }
+        Server { protocols, lists, scope, _guard: guard }
     }
 
     /// Returns the client's end of a connection, and the task that serves it.
@@ -94,6 +121,33 @@ async fn a_stalled_stream_closes_its_connection() {
         let _unread = send(&client, Method::GET, path).await.await.unwrap();
         assert_eq!(serving.await.unwrap(), Some(()));
         assert_eq!(began.elapsed().as_secs(), STALL_LIMIT.as_secs(), "{path} with {window}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_that_prefers_a_reset_pauses_until_its_memory_is_needed() {
+    // With one piece, hyper has taken the whole body when the client pauses.
+    for pieces in [1, 16] {
+        let (server, path) = (Server::new(), format!("/list/{pieces}"));
+        let (client, serving) = server.connect(1 << 14).await;
+        let resumed = send(&client, Method::GET, &path).await;
+        let mut unread = send(&client, Method::GET, &path).await.await.unwrap().into_body();
+        sleep(10 * STALL_LIMIT).await;
+        assert_eq!(read(resumed, Duration::ZERO).await, pieces * LARGE / 16);
+
+        // The client that has just resumed counts as a slow reader, but its other stream has long stalled.
+        server.lists.is_needed.store(true, Ordering::Relaxed);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(Arc::strong_count(&server.lists), 1, "the response is freed");
+        let error = loop {
+            if let Err(error) = unread.data().await.expect("the stream ended normally") {
+                break error;
+            }
+        };
+        assert_eq!(error.reason(), Some(h2::Reason::CANCEL));
+
+        assert_eq!(read(send(&client, Method::GET, "/small").await, Duration::ZERO).await, 5);
+        assert!(!serving.is_finished());
     }
 }
 
