@@ -53,6 +53,8 @@ pub struct Endpoint<Req, Resp> {
 struct LinkCodec<Req, Resp> {
     encode: fn(&Req) -> Result<Vec<u8>, String>,
     decode: fn(&[u8]) -> Result<Resp, String>,
+    /// See [`Endpoint::one_way_post`].
+    is_one_way: bool,
 }
 
 impl<Req: Serialize, Resp: DeserializeOwned> LinkCodec<Req, Resp> {
@@ -60,7 +62,18 @@ impl<Req: Serialize, Resp: DeserializeOwned> LinkCodec<Req, Resp> {
         LinkCodec {
             encode: encode_linked,
             decode: |answer| postcard::from_bytes(answer).map_err(|error| format!("{error:?}")),
+            is_one_way: false,
         }
+    }
+}
+
+impl<Req: Serialize> Endpoint<Req, Nothing> {
+    /// A POST that gets no response on a link. The call succeeds there once its request is queued, so the request may still be
+    /// lost or refused. By HTTP, and within a process, it is an ordinary call.
+    #[must_use]
+    pub const fn one_way_post(path: &'static str) -> Self {
+        let link = LinkCodec { is_one_way: true, ..LinkCodec::new() };
+        Endpoint { method: Method::POST, path, link: Some(link), types: PhantomData }
     }
 }
 
@@ -318,7 +331,9 @@ where
         let (method, route) = (&endpoint.method, endpoint.path);
         if let Some(codec) = &endpoint.link {
             let body = (codec.encode)(request).map_err(CallError::Request)?;
-            let call = LinkedCall { target, method, path: route, body: &body, epoch, limit };
+            let is_one_way = codec.is_one_way;
+            let call =
+                LinkedCall { target, method, path: route, body: &body, epoch, limit, is_one_way };
             if let Some(answer) = self.on_link(call).await {
                 let body = (codec.decode)(&answer?).map_err(unexpected)?;
                 return Ok(Answered { body, served_by: None });

@@ -35,6 +35,8 @@ pub struct LinkedCall<'a> {
     pub epoch: Option<Epoch>,
     /// How long it may take.
     pub limit: Duration,
+    /// True if a link carries no response.
+    pub is_one_way: bool,
 }
 
 /// What a call on a link brought.

@@ -401,7 +401,7 @@ impl Transport {
         if !self.identity.uses_links.load(Ordering::Relaxed) {
             return None;
         }
-        let LinkedCall { target, method, path, body, epoch, limit } = call;
+        let LinkedCall { target, method, path, body, epoch, limit, is_one_way } = call;
         let Target { address: peer, incarnation } = target;
         let process = (*incarnation).filter(|_| body.len() <= REQUEST_LIMIT)?;
         let limit = Limit::new(limit);
@@ -424,6 +424,7 @@ impl Transport {
             Way::Neighbour(server) => {
                 neighbour::call(server, peer, route, traceparent, body, limit.deadline).await
             }
+            Way::Link(link) if is_one_way => link.send(route, traceparent, body),
             Way::Link(link) => {
                 link.call(route, traceparent, body, limit.deadline, limit.given).await
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 use plinth_api::{LinkedAnswer, TransportError};
 use plinth_types::Incarnation;
@@ -20,6 +20,8 @@ use super::{ANSWER_LIMIT, make_room};
 
 /// A link on which nothing comes for so long, while a call waits, is given up.
 const SILENCE: Duration = Duration::from_millis(400);
+/// A one-way call is refused while this many bytes are unsent. No response slows down its caller, so they could pile up.
+const ONE_WAY_BACKLOG: usize = 16 << 20;
 
 /// One link. A clone is the same one.
 #[derive(Clone)]
@@ -109,6 +111,25 @@ impl Link {
 
     pub(super) fn has_ended(&self) -> bool {
         self.0.calls().ended.is_some()
+    }
+
+    /// Queues a call that gets no response, and returns the encoding of an empty one.
+    pub(crate) fn send(
+        &self,
+        route: [&str; 2],
+        traceparent: &str,
+        request: &[u8],
+    ) -> Result<LinkedAnswer, TransportError> {
+        let state = &*self.0;
+        if self.has_ended() {
+            return Err(state.broken());
+        }
+        if state.outbox.len() >= ONE_WAY_BACKLOG {
+            return Err(TransportError::Timeout { peer: state.peer.clone(), after_ms: 0 });
+        }
+
+        state.outbox.add(|to| Call::put(to, frame::ONE_WAY, route, traceparent, request));
+        Ok(LinkedAnswer::Done(Bytes::new()))
     }
 
     /// Calls, and waits for the answer.

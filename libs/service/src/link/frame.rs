@@ -7,6 +7,9 @@ const LENGTH: usize = 4;
 /// The kind and the call's number.
 const HEAD: usize = 1 + 8;
 
+/// The number of every call that gets no response. The others count from 1.
+pub(super) const ONE_WAY: u64 = 0;
+
 /// What a frame is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {

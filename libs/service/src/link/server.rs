@@ -193,7 +193,7 @@ async fn answer(
             biased;
             Some((call, answer)) = running.next() => {
                 aborts.remove(&call);
-                if let Ok(answer) = answer {
+                if call != frame::ONE_WAY && let Ok(answer) = answer {
                     put_answer(outbox, call, answer);
                 }
                 if outbox.len() > UNSENT {
@@ -216,7 +216,9 @@ async fn answer(
                     match kind {
                         Kind::Call => {
                             let (abort, registration) = AbortHandle::new_pair();
-                            aborts.insert(call, abort);
+                            if call != frame::ONE_WAY {
+                                aborts.insert(call, abort);
+                            }
                             let handling = Abortable::new(read_and_handle(server, body), registration);
                             running.push(handling.map(move |answer| (call, answer)));
                         }

@@ -122,6 +122,8 @@ async fn relay(
 
 /// Answers after as many milliseconds as the parcel weighs.
 pub(crate) const HOLD: Endpoint<Parcel, Parcel> = Endpoint::linked_post("/v1/held");
+/// As [`HOLD`], without a response on links.
+pub(crate) const DROP_OFF: Endpoint<Parcel, Nothing> = Endpoint::one_way_post("/v1/dropped_off");
 
 /// Counts what is being held.
 struct Held(Arc<AtomicU64>);
@@ -143,6 +145,10 @@ async fn hold(counted: Counted, parcel: Parcel) -> Answer<Parcel> {
     Ok(Json(parcel))
 }
 
+async fn drop_off(counted: Counted, parcel: Parcel) -> Answer<Nothing> {
+    hold(counted, parcel).await.map(|_| Json(Nothing {}))
+}
+
 pub(crate) fn routes(counted: Counted) -> Routes {
     Routes::new()
         .describe("Parcels", "The service of the tests.")
@@ -157,6 +163,7 @@ pub(crate) fn routes(counted: Counted) -> Routes {
         .anyone(routes!(never))
         .anyone(routes!(relay))
         .service(Operation::linked_json(&HOLD, hold).fails(&[ErrorCode::Conflict]))
+        .service(Operation::linked_json(&DROP_OFF, drop_off).fails(&[ErrorCode::Conflict]))
         .with_state(counted)
 }
 

@@ -10,7 +10,7 @@ use plinth_service::{Exit, Peers, Secrets, Sender, Transport};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::{Instant, sleep};
 
-use crate::fixture::{HOLD, Hosted, PATIENCE, Parcel, host, host_with, secret, within};
+use crate::fixture::{DROP_OFF, HOLD, Hosted, PATIENCE, Parcel, host, host_with, secret, within};
 
 /// Another service.
 fn caller(secrets: Secrets) -> (Peers, ScopeGuard) {
@@ -63,6 +63,28 @@ async fn many_calls_share_a_link_and_none_waits_for_another() {
     assert!(links.contains("status=\"101\"") && links.ends_with(" 1"), "{links}");
     let counted = requests(&hosted, "route=\"/v1/held\"");
     assert!(counted.ends_with(" 500"), "{counted}");
+}
+
+#[tokio::test]
+async fn a_one_way_call_is_handled_and_gets_no_response() {
+    let hosted = host().await;
+    let (scope, _life) = Scope::new();
+    let service = Some("log-1@node-2".parse().unwrap());
+    let sender = Sender { service, secrets: Secrets::default() };
+    let transport = Transport::new(Runtime::real(), scope, &sender);
+    let (peers, target) = (Peers::new(transport.clone()), hosted.target());
+
+    // The handler refuses the second parcel, and holds the third for longer than the call may take.
+    for weight in [0, 13, 600_000] {
+        peers.call(&target, &DROP_OFF, &parcel(weight), None, PATIENCE).await.unwrap();
+    }
+    until(|| hosted.handled() == 3 && hosted.held.load(Ordering::SeqCst) == 1).await;
+    peers.call(&target, &HOLD, &parcel(20), None, PATIENCE).await.unwrap();
+    assert_eq!(transport.arrivals_from(&target), 1, "only the last call has a response");
+
+    transport.disable_links();
+    let refused = peers.call(&target, &DROP_OFF, &parcel(13), None, PATIENCE).await;
+    assert_eq!(refused.unwrap_err().code(), Some(ErrorCode::Conflict));
 }
 
 #[tokio::test]
