@@ -7,16 +7,19 @@
 //! |---|---|
 //! | `own` | the summary that this primary keeps extending |
 //! | `inherited` | its predecessor's summary, as of the end of the promotion |
+//! | `etcd` | the [summary of an etcd](crate::etcd_history) whose keys this cluster has taken over |
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use plinth_api::ErrorCode;
 use plinth_client::{ClientError, Database};
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, RangeVersions, Value, Version};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
+
+use crate::etcd_history::{self, EtcdHistory};
+use crate::first_rows::FirstRows;
 
 /// Returns the key of the summary that this primary keeps extending.
 #[must_use]
@@ -28,10 +31,6 @@ pub fn own_key() -> Key {
 #[must_use]
 pub fn inherited_key() -> Key {
     Key::from([BACKUP_KEYS, b"changed/inherited"].concat())
-}
-
-fn is_history_gone(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(problem) if problem.code == ErrorCode::HistoryGone)
 }
 
 /// A summary of the changes of users' keys. Its encoding is part of the backup format.
@@ -62,34 +61,50 @@ impl ChangedKeys {
     }
 }
 
-/// Decides which watches of the previous primary continue in this cluster. Each gateway has one.
+/// The summaries that describe the time before the cluster's history.
 #[derive(Default)]
-pub struct InheritedWatches {
-    /// The start of the history for which the row was read last, and its summary. Only its `through` can change during that history.
-    cached: Mutex<(Version, Option<Arc<ChangedKeys>>)>,
+struct Predecessors {
+    primary: Option<ChangedKeys>,
+    etcd: Option<EtcdHistory>,
+}
+
+/// The kind of position at which a client resumes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Numbering {
+    /// A version of Plinth's own API, which no etcd can have issued.
+    Versions,
+    /// A revision of etcd's API.
+    Revisions,
+}
+
+/// Decides which watches of the previous primary, or of an etcd, continue in this cluster. Each gateway has one.
+#[derive(Default)]
+pub(crate) struct InheritedWatches {
+    /// The start of the history for which the rows were read last, and their summaries. Their ranges do not change during that history.
+    cached: Mutex<(Version, Arc<Predecessors>)>,
 }
 
 impl InheritedWatches {
     /// Returns the version after which to serve a watch that asks for the changes after `after`. That is the start of this
     /// cluster's history if the range has certainly not changed in between, and otherwise `after` itself.
-    ///
-    /// # Errors
-    /// The cluster is unavailable.
-    pub async fn resume_after(
+    pub(crate) async fn resume_after(
         &self,
         database: &Database,
         range: &KeyRange,
         after: Version,
+        numbering: Numbering,
         within: Duration,
     ) -> Result<Version, ClientError> {
         let origin = database.topology().and_then(|it| it.backups().origin.clone());
-        let Some(origin) = origin.filter(|it| it.promoted.is_some() && after < it.completed) else {
+        let Some(origin) = origin.filter(|it| after < it.completed) else { return Ok(after) };
+        if origin.promoted.is_none() && numbering == Numbering::Versions {
             return Ok(after);
-        };
+        }
 
+        let rows = FirstRows { database, start: origin.completed, within };
         let decide = async {
             loop {
-                match self.is_unchanged(database, range, after, origin.completed, within).await {
+                match self.is_unchanged(&rows, range, after, numbering).await {
                     // A recovery has come in between.
                     Err(ClientError::TooOld) => {}
                     result => return result,
@@ -98,7 +113,7 @@ impl InheritedWatches {
         };
         let late = |_| ClientError::Unavailable {
             within_ms: within.as_millis() as u64,
-            detail: "cannot read which keys the previous primary has changed".to_owned(),
+            detail: "cannot read which keys had changed before this cluster took over".to_owned(),
         };
         let is_unchanged = timeout(within, Box::pin(decide)).await.map_err(late)??;
         Ok(if is_unchanged { origin.completed } else { after })
@@ -106,47 +121,46 @@ impl InheritedWatches {
 
     async fn is_unchanged(
         &self,
-        database: &Database,
+        rows: &FirstRows<'_>,
         range: &KeyRange,
         after: Version,
-        completed: Version,
-        within: Duration,
+        numbering: Numbering,
     ) -> Result<bool, ClientError> {
-        let summary = self.summary(database, completed, within).await?;
-        let Some(summary) = summary.filter(|it| it.floor <= after) else { return Ok(false) };
+        let predecessors = self.predecessors(rows).await?;
+        if let Some(etcd) = &predecessors.etcd {
+            return Ok(
+                numbering == Numbering::Revisions && etcd.is_unchanged(rows, range, after).await?
+            );
+        }
+
+        let Some(summary) = predecessors.primary.as_ref().filter(|it| it.floor <= after) else {
+            return Ok(false);
+        };
         if summary.since <= after && !summary.ranges.is_after(range, after) {
             return Ok(true);
         }
-        if range.as_single().is_none() {
-            return Ok(false);
-        }
 
         // The summary merges busy neighbours, such as the keys of a lock. A row that is old enough settles the doubt.
-        let page = match database.scan_rows(range, completed, 1, within).await {
-            Err(error) if is_history_gone(&error) => {
-                let latest = database.read_version(within).await?;
-                database.scan_rows(range, latest, 1, within).await?
-            }
-            result => result?,
-        };
-        Ok(page.rows.first().and_then(|it| it.row.changed).is_some_and(|changed| changed <= after))
+        Ok(range.as_single().is_some() && rows.is_key_older(range, after).await?)
     }
 
-    async fn summary(
-        &self,
-        database: &Database,
-        completed: Version,
-        within: Duration,
-    ) -> Result<Option<Arc<ChangedKeys>>, ClientError> {
+    async fn predecessors(&self, rows: &FirstRows<'_>) -> Result<Arc<Predecessors>, ClientError> {
+        let FirstRows { database, start, within } = *rows;
         let mut cached = self.cached.lock().await;
-        if cached.0 != completed {
+        if cached.0 != start {
             let version = database.read_version(within).await?;
-            let row = database.get_raw(&inherited_key(), version, within).await?;
+            let keys = [inherited_key(), etcd_history::key()];
+            let stored = database.get_many_raw(&keys, version, within).await?;
 
-            // A later promotion or import leaves the row behind.
-            let summary = row.as_ref().and_then(ChangedKeys::decode);
-            *cached = (completed, summary.filter(|it| it.through >= completed).map(Arc::new));
+            // A later promotion or import leaves the rows behind.
+            let primary = stored[0].as_ref().and_then(ChangedKeys::decode);
+            let etcd = stored[1].as_ref().and_then(EtcdHistory::decode);
+            let predecessors = Predecessors {
+                primary: primary.filter(|it| it.through >= start),
+                etcd: etcd.filter(|it| it.completed >= start),
+            };
+            *cached = (start, Arc::new(predecessors));
         }
-        Ok(cached.1.clone())
+        Ok(Arc::clone(&cached.1))
     }
 }

@@ -43,6 +43,8 @@
 //! | [`undo`] | marks the keys of an unfinished restore or import | `idempotency/undo/target` | `backup` |
 //! | [`standby`] | tells which state of its primary a standby serves | `backup/standby/view`, `backup/job/standby` | `standby` |
 //! | [`changed_keys`] | lets a quiet watch continue after a planned switch | `backup/changed/` | `standby` |
+//! | [`etcd_history`] | does the same for the watches of an etcd | `backup/changed/etcd` | `import` |
+//! | `first_rows` | reads the rows by which both settle a doubt | none | |
 //!
 //! # Keys and jobs
 //!
@@ -72,7 +74,9 @@ pub mod copy;
 mod counts;
 pub mod engine;
 pub mod errors;
+pub mod etcd_history;
 mod faults;
+mod first_rows;
 mod large_keys;
 mod lease_holders;
 pub mod lease_ids;
@@ -99,7 +103,6 @@ pub mod view;
 pub mod watch;
 pub mod write_queue;
 
-pub use changed_keys::InheritedWatches;
 pub use long_reads::{HeldVersion, LongReads};
 pub use standby::{StandbyView, standby_view};
 

@@ -29,6 +29,16 @@
 //! - When it ends, only the prefix's earlier history becomes unreadable.
 //! - Only an import of the same prefix takes it over.
 //!
+//! # Watches that have missed nothing
+//!
+//! Whoever moves a whole etcd into the cluster can let its quiet watches continue, in three steps. [`etcd_history`] has the rules.
+//!
+//! 1. Before the cluster's version is raised, keep the result of [`etcd_history::own_revisions`].
+//! 2. Start an [`EtcdChanges`] at a revision, and [add](EtcdChanges::add) every later event of etcd, up to the revision that the
+//!    cluster has. Its size is bounded, and it can be stored as JSON meanwhile. After a gap in the events, start it anew.
+//! 3. Commit [`EtcdHistory::store`] before the fence is lifted, as [`Importer::finish`] does. If leases could expire behind
+//!    the fence, call [`EtcdHistory::add_expired_keys`] first.
+//!
 //! # Modules, keys and findings
 //!
 //! | module | job |
@@ -44,6 +54,7 @@
 //! | `etcd/import` | the row |
 //! | `etcd/import/lease/` | marks the leases that the import of a prefix has granted |
 //! | `etcd/compacted` | the oldest usable revision, which the end of a whole import raises |
+//! | `backup/changed/etcd` | the summary of etcd's last changes |
 //! | `idempotency/undo/` | the steps that reverse the unfinished import of a prefix |
 //!
 //! This layer has no job: `plinth import` drives every step. `plinth_status` raises and lifts the
@@ -60,15 +71,19 @@ mod refusals;
 pub mod row;
 mod tenant;
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use plinth_access::errors::failed;
 use plinth_api::ErrorCode;
-use plinth_api::import::{BATCH_LIMIT, BeginImport, ImportedKey, ImportedLease, check_tenant_key};
+use plinth_api::import::{
+    BATCH_LIMIT, BeginImport, EtcdChanges, ImportedKey, ImportedLease, check_tenant_key,
+};
 use plinth_client::{Database, Lease, LeaseId, RawCommit, check_imported_key};
 use plinth_data::engine::Scoped;
 use plinth_data::errors::invalid;
+use plinth_data::etcd_history::{self, EtcdHistory};
 use plinth_data::lease_ids::stored_lease_id;
 use plinth_service::Failure;
 use plinth_system_config::backup::Import;
@@ -358,6 +373,7 @@ impl Importer<'_> {
             let state = ImportRow {
                 fence: position.fence.clone(),
                 prefix: self.prefix.clone(),
+                own_revisions: position.state.as_ref().and_then(|it| it.own_revisions.clone()),
                 ..ImportRow::default()
             };
             let mut commit = RawCommit::default();
@@ -370,6 +386,19 @@ impl Importer<'_> {
         self.revoke_leftover_leases(position.state.as_ref().map(|state| state.id.clone())).await
     }
 
+    /// Returns the revisions that the cluster has reported as its own. It reports none behind the fence of an earlier import.
+    pub async fn own_revisions(
+        &self,
+        position: &Position,
+    ) -> Result<RangeInclusive<Version>, Failure> {
+        if position.phase() == Phase::Filling
+            && let Some(ImportRow { own_revisions: Some(revisions), .. }) = &position.state
+        {
+            return Ok(revisions.clone());
+        }
+        etcd_history::own_revisions(self.database, self.scoped.deadline()).await.map_err(failed)
+    }
+
     /// Begins the import in an empty cluster, whose version must be above `revision` already. `fence` is the one that the
     /// caller has raised or taken over.
     pub async fn begin(
@@ -377,6 +406,7 @@ impl Importer<'_> {
         position: &Position,
         fence: &str,
         revision: Version,
+        own_revisions: RangeInclusive<Version>,
     ) -> Result<Version, Failure> {
         let is_closed =
             |state: &ImportRow| state.is_finished && state.fence.as_deref() == Some(fence);
@@ -399,6 +429,7 @@ impl Importer<'_> {
             revision,
             fence: position.fence.clone(),
             prefix: self.prefix.clone(),
+            own_revisions: Some(own_revisions),
             ..ImportRow::default()
         };
         self.commit_if_empty(position, commit, &state).await
@@ -511,7 +542,7 @@ impl Importer<'_> {
             return Err(Failure::new(ErrorCode::LimitExceeded, detail));
         }
         let version = self.version().await?;
-        let state = self.own_state(self.state(version).await?)?;
+        let mut state = self.own_state(self.state(version).await?)?;
         self.check_backup(state.prefix.as_ref())?;
         if state.is_finished {
             return Err(refused("the import has finished, and takes no more batches"));
@@ -540,6 +571,9 @@ impl Importer<'_> {
             }
         }
         commit.reads.extend(records.iter().map(KeyRange::single));
+        if !leases.is_empty() {
+            state.leases_since.get_or_insert(version);
+        }
         let version = self.commit(version, commit, &state).await?;
         if !leases.is_empty() {
             self.scoped.expiry().granted();
@@ -559,7 +593,11 @@ impl Importer<'_> {
 
     /// Ends the import, closes its fence, and compacts all earlier revisions: the cluster has neither etcd's history nor the
     /// import's. The history of a prefix is cut off when its fence is lifted instead.
-    pub async fn finish(&self, position: &Position) -> Result<(), Failure> {
+    pub async fn finish(
+        &self,
+        position: &Position,
+        changes: Option<EtcdChanges>,
+    ) -> Result<(), Failure> {
         let state = self.own_state(position.state.clone())?;
         if state.is_finished {
             return Ok(());
@@ -567,12 +605,25 @@ impl Importer<'_> {
         self.check_fence(position)?;
 
         let mut commit = RawCommit::default();
-        if state.prefix.is_none() {
+        let mut closed = position.closed(state);
+        if closed.prefix.is_none() {
             let key = Key::from_static(COMPACTED_KEY);
             commit.reads.push(KeyRange::single(&key));
             commit.mutations.push(Mutation::Set { key, value: position.version.to_value() });
+
+            // The summary names the start of the history, so that start cannot be chosen when the fence is lifted.
+            if let (Some(changes), Some(own_revisions)) = (changes, closed.own_revisions.clone()) {
+                let mut history =
+                    EtcdHistory { changes, own_revisions, completed: position.version };
+                if let Some(since) = closed.leases_since {
+                    let within = self.scoped.deadline();
+                    history.add_expired_keys(self.database, since, within).await.map_err(failed)?;
+                }
+                closed.history_start = Some(history.completed);
+                commit.mutations.push(history.store());
+            }
         }
-        self.commit(position.version, commit, &position.closed(state)).await.map(drop)
+        self.commit(position.version, commit, &closed).await.map(drop)
     }
 
     async fn state(&self, version: Version) -> Result<Option<ImportRow>, Failure> {

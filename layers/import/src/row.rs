@@ -1,5 +1,6 @@
 //! The row that describes the latest import of etcd. This crate writes it, and status reads it too.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use plinth_backup::IMPORT_KEY;
@@ -25,9 +26,15 @@ pub struct ImportRow {
     /// Present if only this prefix is imported, beside other keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
-    /// The version at which the prefix's history begins, once its import is finished. The last change is above it.
+    /// The version at which the history of the imported keys begins, once the import is finished. The last change is above it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) history_start: Option<Version>,
+    /// The revisions that the cluster had reported before the import, which a client cannot tell from etcd's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) own_revisions: Option<RangeInclusive<Version>>,
+    /// The version before the first lease was stored. Imported keys can expire from then on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) leases_since: Option<Version>,
 }
 
 /// Returns the keys of an import with this prefix, or without one.

@@ -6,6 +6,7 @@
 //! The import of one prefix takes the same steps beside other keys. It refuses only that prefix, and counts as one more write
 //! of each key. The revisions that created the keys are kept.
 
+mod changes;
 mod tenant;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use plinth_system_config::{Account, Role};
 use plinth_types::{Key, UserName, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
 
+pub use self::changes::{ChangedRange, EtcdChanges};
 pub use self::tenant::{
     check_tenant_key, check_tenant_roles, is_tenant_user, neighbours_keys, retain_tenant_roles,
 };
@@ -128,6 +130,10 @@ pub struct FinishImport {
     /// etcd's latest revision. From now on, etcd's API reports it and all earlier ones as compacted for the
     /// imported keys.
     pub revision: Version,
+    /// With this, a watch in etcd's API continues from an earlier revision if its keys have not changed since. The import of a
+    /// prefix beside other keys ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changes: Option<EtcdChanges>,
 }
 
 /// The result of a step of an import.

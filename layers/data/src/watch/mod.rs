@@ -32,7 +32,7 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};
 
 use super::limits::Limits;
-use crate::changed_keys::InheritedWatches;
+use crate::changed_keys::{InheritedWatches, Numbering};
 use buffers::Buffers;
 pub use contact::Contact;
 use contact::ContactMonitor;
@@ -99,7 +99,7 @@ impl Watches {
         let permit = self.permits.issue(principal, range)?;
         principal.check_history_start(after.map(|after| after.plus(1)))?;
         let after = match after {
-            Some(after) => self.resume_after(&permit.range, after).await?,
+            Some(after) => self.resume(&permit.range, after, Numbering::Versions).await?,
             None => self.database.read_version(self.deadline).await.map_err(failed)?,
         };
         let (feeds, group) = (Arc::clone(&self.feeds), WatchGroup::default());
@@ -110,10 +110,20 @@ impl Watches {
         Ok(RangeWatch::new(permit, feeds, group, after, previous).requiring(detail))
     }
 
-    /// Returns the version after which a client's watch continues. It differs from `after` only if that is a version of the
-    /// previous primary, and the range has not changed between it and a planned switch.
+    /// Returns the version after which a watch of etcd's API continues. It differs from `after` only if that is a revision of
+    /// the previous primary or of an etcd, and the range has not changed between it and the start of this cluster's history.
     pub async fn resume_after(&self, range: &KeyRange, after: Version) -> Result<Version, Failure> {
-        let resumed = self.inherited.resume_after(&self.database, range, after, self.deadline);
+        self.resume(range, after, Numbering::Revisions).await
+    }
+
+    async fn resume(
+        &self,
+        range: &KeyRange,
+        after: Version,
+        numbering: Numbering,
+    ) -> Result<Version, Failure> {
+        let resumed =
+            self.inherited.resume_after(&self.database, range, after, numbering, self.deadline);
         Box::pin(resumed).await.map_err(failed)
     }
 

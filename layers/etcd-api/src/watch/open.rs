@@ -158,7 +158,7 @@ impl Opener<'_> {
         Ok(*self.floor.insert(floor.map_err(|_| NO_FLOOR)))
     }
 
-    /// Returns the version after which a watch continues, which may lie beyond a planned switch.
+    /// Returns the version after which a watch continues, which may lie beyond a planned switch or an import.
     async fn resume_after(
         &self,
         range: &KeyRange,

@@ -6,7 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `writer` | collects keys, leases and users in any order, and produces the file in chunks |
-//! | `reader` | checks a file, and lists its latest keys, its leases and its users |
+//! | `reader` | checks a file, and lists its latest keys, its history, its leases and its users |
 //! | `schema` | etcd's buckets and records |
 //! | `bolt` | bbolt's pages |
 //! | `sorter` | an external merge sort |
@@ -20,7 +20,9 @@ mod tests;
 mod writer;
 
 pub use bolt::is_snapshot;
-pub use reader::{HEAD_BYTES, Producer, Snapshot, accounts_of, stated_bytes};
+pub use reader::{
+    HEAD_BYTES, PastChange, Producer, Snapshot, accounts_of, history_of, stated_bytes,
+};
 pub use schema::{Accounts, LeaseRecord, RoleRecord, UserRecord};
 pub use sorter::Scratch;
 pub use writer::{Builder, Encoder};

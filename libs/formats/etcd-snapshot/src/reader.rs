@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 
 use bytes::{Buf as _, Bytes};
@@ -43,6 +44,16 @@ pub enum Producer {
     },
 }
 
+/// A write or deletion in a snapshot's history.
+pub struct PastChange {
+    /// The key that changed.
+    pub key: Bytes,
+    /// The revision of the change.
+    pub revision: i64,
+    /// False if the key was written.
+    pub is_deletion: bool,
+}
+
 /// A snapshot that has been checked completely.
 pub struct Snapshot {
     database: Database,
@@ -79,15 +90,10 @@ impl Snapshot {
         let length = verify_checksum(&file)?;
         let database = check::open(file, length)?;
         check_alarms(&database)?;
-        let (index, mut revision) = index_keys(&database, scratch)?;
+        let (index, last_change) = index_keys(&database, scratch)?;
 
         // A compaction may have removed the last changes, if they were deletions.
-        database.scan(schema::META, &mut |item| {
-            if schema::COMPACTION_KEYS.contains(&item.key) {
-                revision = revision.max(decode_revision(item.value)?.main);
-            }
-            Ok(())
-        })?;
+        let revision = last_change.max(read_compaction(&database)?);
 
         let mut leases = Sorter::new(scratch.clone());
         database.scan(schema::LEASES, &mut |item| {
@@ -142,6 +148,17 @@ impl Snapshot {
         }))
     }
 
+    /// Visits the history, as [`history_of`] does.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn history(
+        &self,
+        visit: &mut dyn FnMut(PastChange),
+    ) -> io::Result<Option<RangeInclusive<i64>>> {
+        read_history(&self.database, visit)
+    }
+
     /// Lists the leases. One that only its keys name has a TTL of one second.
     ///
     /// # Errors
@@ -166,6 +183,58 @@ impl Snapshot {
 pub fn accounts_of(file: File) -> io::Result<Accounts> {
     let length = verify_checksum(&file)?;
     read_accounts(&check::open(file, length)?)
+}
+
+/// Visits the changes after the last compaction in order, which needs no temporary file. Returns the revisions from that
+/// compaction to the last one. Returns `None` for a snapshot of Plinth, which has no history, and does not tell which
+/// earlier revisions belonged to lost commits.
+///
+/// # Errors
+/// The file is cut off, damaged or unreadable.
+pub fn history_of(
+    file: File,
+    visit: &mut dyn FnMut(PastChange),
+) -> io::Result<Option<RangeInclusive<i64>>> {
+    let length = verify_checksum(&file)?;
+    read_history(&check::open(file, length)?, visit)
+}
+
+fn read_history(
+    database: &Database,
+    visit: &mut dyn FnMut(PastChange),
+) -> io::Result<Option<RangeInclusive<i64>>> {
+    let compacted = read_compaction(database)?;
+    let mut latest = compacted.max(1);
+    database.scan(schema::KEYS, &mut |item| {
+        let Revision { main: revision, is_deletion, .. } = decode_revision(item.key)?;
+        latest = latest.max(revision);
+        if revision > compacted {
+            visit(PastChange { key: decode::<KeyOnly>(item.value)?.key, revision, is_deletion });
+        }
+        Ok(())
+    })?;
+
+    let is_from_etcd = read_producer(database, latest)? == Producer::Etcd;
+    Ok(is_from_etcd.then_some(compacted..=latest))
+}
+
+/// A `KeyValue` whose value is skipped instead of copied.
+#[derive(Message)]
+struct KeyOnly {
+    #[prost(bytes = "bytes", tag = 1)]
+    key: Bytes,
+}
+
+/// Returns the revision of the last compaction that has begun, or 0.
+fn read_compaction(database: &Database) -> io::Result<i64> {
+    let mut compacted = 0;
+    database.scan(schema::META, &mut |item| {
+        if schema::COMPACTION_KEYS.contains(&item.key) {
+            compacted = compacted.max(decode_revision(item.value)?.main);
+        }
+        Ok(())
+    })?;
+    Ok(compacted)
 }
 
 /// Returns the length of the file without its checksum.

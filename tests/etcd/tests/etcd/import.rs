@@ -201,14 +201,15 @@ async fn rows(session: &Session) -> anyhow::Result<Vec<(Vec<u8>, Vec<u8>, [i64; 
 }
 
 async fn revisions_continue(target: &Session, imported: i64) -> Outcome {
-    // A client that resumes from etcd's last revision is told to list again.
     let old = Some(GetOptions::new().with_revision(imported));
     assert_refused(
         target.client.kv_client().get("changed", old).await,
         Code::OutOfRange,
         COMPACTED,
     );
-    let mut resumed = target.watch(WatchOptions::new().with_start_revision(imported + 1)).await?;
+
+    // A client that has missed etcd's last change is told to list again.
+    let mut resumed = target.watch(WatchOptions::new().with_start_revision(imported)).await?;
     let end = next(&mut resumed).await?;
     assert!(end.canceled() && end.compact_revision() > imported, "{end:?}");
 

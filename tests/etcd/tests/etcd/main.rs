@@ -24,6 +24,7 @@ mod leases;
 mod open_calls;
 mod permissions;
 mod programs;
+mod resumed_watches;
 mod runbooks;
 mod security;
 mod shared_locks;

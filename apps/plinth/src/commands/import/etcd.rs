@@ -18,7 +18,7 @@ mod versions;
 
 use plinth_api::ErrorCode;
 use plinth_api::import::{
-    AccountsOutcome, BATCH_LIMIT, BeginImport, FinishImport, ImportBatch, ImportStep,
+    AccountsOutcome, BATCH_LIMIT, BeginImport, EtcdChanges, FinishImport, ImportBatch, ImportStep,
     ImportedAccounts, ImportedKey, ImportedLease, check_tenant_key, check_tenant_roles,
 };
 use plinth_api::leases::Ttl;
@@ -135,6 +135,8 @@ fn import(args: &ImportArgs, prefix: &[u8], source: &mut dyn Source) -> Result<(
     let survey = Survey::take(args, source, &target).map_err(untouched)?;
     target.check_leases(floor, &survey.leases).map_err(untouched)?;
 
+    let changes = if target.tenant.is_some() { None } else { summarize_history(source, prefix) };
+
     let fenced = if target.tenant.is_some() { "the prefix" } else { "data" };
     let incomplete = format!("the cluster refuses requests for {fenced} {INCOMPLETE}");
     let interrupted = format!("the import was interrupted\n{incomplete}");
@@ -143,7 +145,7 @@ fn import(args: &ImportArgs, prefix: &[u8], source: &mut dyn Source) -> Result<(
         let is_refused = error.is(ErrorCode::Unsatisfiable);
         with_advice(error, if is_refused { NOTHING_IMPORTED } else { incomplete.as_str() })
     })?;
-    let outcome = copy(source, &target).map_err(|error| {
+    let outcome = copy(source, &target, changes).map_err(|error| {
         // The gateway's refusal says what has become of the import.
         if error.is(ErrorCode::Unsatisfiable) { error } else { with_advice(error, &incomplete) }
     })?;
@@ -369,7 +371,33 @@ struct Outcome {
     is_outdated: bool,
 }
 
-fn copy(source: &mut dyn Source, target: &Target<'_>) -> Result<Outcome, Refused> {
+/// Returns the summary by which etcd's quiet watches continue. The keys matter more, so an unreadable history is only a warning.
+fn summarize_history(source: &mut dyn Source, prefix: &[u8]) -> Option<EtcdChanges> {
+    let imported = source.revision();
+    let mut changes = EtcdChanges::at(Key::from(prefix), version(imported));
+    let history = source.history(&mut |change| {
+        if change.revision <= imported {
+            changes.add(&Key(change.key), version(change.revision), change.is_deletion);
+        }
+    });
+
+    match history {
+        Ok(None) => return None,
+        // Behind a load balancer, the snapshot can come from a member that lags.
+        Ok(Some(revisions)) if !revisions.contains(&imported) => {}
+        Ok(Some(revisions)) => changes.since = version(*revisions.start()),
+        Err(error) => note!(
+            "plinth: warning: watches of ranges will end as compacted, because etcd's history is unknown: {error}"
+        ),
+    }
+    Some(changes)
+}
+
+fn copy(
+    source: &mut dyn Source,
+    target: &Target<'_>,
+    changes: Option<EtcdChanges>,
+) -> Result<Outcome, Refused> {
     let mut progress = Progress::new(true);
     let (mut keys, mut bytes, mut totals) = (Vec::new(), 0, Totals::default());
     source.keys(&mut |(pair, percent)| {
@@ -400,7 +428,7 @@ fn copy(source: &mut dyn Source, target: &Target<'_>) -> Result<Outcome, Refused
 
     // The margin of the first floor covers what etcd has written since, so this seldom needs another recovery.
     let latest = version(source.latest_revision()?);
-    Ok(Outcome { version: target.finish(latest)?, is_outdated })
+    Ok(Outcome { version: target.finish(latest, changes)?, is_outdated })
 }
 
 /// A lease that has ended since the imported revision gets the shortest TTL, so that its keys go as they did in etcd.
@@ -550,8 +578,8 @@ impl Target<'_> {
         self.send("/v1/import/batch", &ImportBatch { id: self.id.clone(), keys, leases }).map(drop)
     }
 
-    fn finish(&self, revision: Version) -> Result<Version, Refused> {
-        let request = FinishImport { id: self.id.clone(), revision };
+    fn finish(&self, revision: Version, changes: Option<EtcdChanges>) -> Result<Version, Refused> {
+        let request = FinishImport { id: self.id.clone(), revision, changes };
         Ok(self.send("/v1/import/finish", &request)?.version)
     }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use plinth_access::principal::Principal;
 use plinth_api::import::{
-    AccountsOutcome, BeginImport, FinishImport, ImportBatch, ImportStep, ImportedAccounts,
-    SKIP_VERSIONS, SkipVersions,
+    AccountsOutcome, BeginImport, EtcdChanges, FinishImport, ImportBatch, ImportStep,
+    ImportedAccounts, SKIP_VERSIONS, SkipVersions,
 };
 use plinth_api::users::{CHANGE_ACCOUNTS, ChangeAccounts};
 use plinth_api::{ErrorCode, Nothing};
@@ -94,7 +94,8 @@ async fn write(
     Ok(Json(ImportStep::at(version)))
 }
 
-/// Finishes the import in progress, and serves its keys. Reads and watches of them cannot begin at an earlier version.
+/// Finishes the import in progress, and serves its keys. Reads and watches of them cannot begin at an earlier version,
+/// except the watches in etcd's API that `changes` shows to have missed nothing.
 #[utoipa::path(post, path = "/v1/import/finish", operation_id = "finish_import", tag = "import", request_body = FinishImport, responses((status = 200, body = ImportStep)))]
 async fn finish(
     admitted: Admitted,
@@ -104,7 +105,7 @@ async fn finish(
     let scoped = admitted.authenticate(&()).await?;
     let importer = admitted.gateway().imports.importer(&scoped, &request.id).await?;
     let steps = Steps { gateway: admitted.gateway(), importer };
-    Ok(Json(ImportStep::at(Box::pin(steps.finish(request.revision)).await?)))
+    Ok(Json(ImportStep::at(Box::pin(steps.finish(request.revision, request.changes)).await?)))
 }
 
 /// How an import is abandoned.
@@ -231,6 +232,7 @@ impl Steps<'_> {
             return Ok(first.version);
         }
         Box::pin(self.check(first, request)).await?;
+        let own_revisions = self.importer.own_revisions(first).await?;
 
         let fence = match &first.fence {
             Some(name) => name.clone(),
@@ -261,16 +263,20 @@ impl Steps<'_> {
             return Ok(position.version);
         }
         self.importer.discard(&position).await?;
-        self.importer.begin(&self.position().await?, &fence, request.revision).await
+        self.importer.begin(&self.position().await?, &fence, request.revision, own_revisions).await
     }
 
-    async fn finish(&self, revision: Version) -> Result<Version, Failure> {
+    async fn finish(
+        &self,
+        revision: Version,
+        changes: Option<EtcdChanges>,
+    ) -> Result<Version, Failure> {
         version_floor(revision)?;
         self.importer.check_latest(revision).await?;
 
         // etcd may have gone on during the import, and its clients may have seen those revisions.
         self.raise_version(revision).await?;
-        self.importer.finish(&self.position().await?).await?;
+        self.importer.finish(&self.position().await?, changes).await?;
         self.lift_if_closed().await
     }
 

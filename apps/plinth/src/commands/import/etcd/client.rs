@@ -1,5 +1,7 @@
 //! Reads the keys, leases and users of a running etcd.
 
+use std::fs::File;
+use std::io;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -40,6 +42,8 @@ pub(super) struct Client {
     /// False until a call has succeeded. A wrong address fails at once instead of being retried.
     has_connected: bool,
     keys: RangeRequest,
+    /// The snapshot that was downloaded first.
+    snapshot: Option<File>,
 }
 
 impl Client {
@@ -48,7 +52,15 @@ impl Client {
         let usage = |error: anyhow::Error| Refused::new(USAGE, format!("{error:#}"));
         let channel = Channel::new(&url, args).map_err(usage)?;
         let login = login(args).map_err(usage)?;
-        Ok(Client { channel, url, login, token: None, has_connected: false, keys: range(prefix) })
+        Ok(Client {
+            channel,
+            url,
+            login,
+            token: None,
+            has_connected: false,
+            keys: range(prefix),
+            snapshot: None,
+        })
     }
 
     /// Returns etcd's latest revision.
@@ -112,8 +124,20 @@ impl Client {
             Some(true) => {}
         }
 
-        let saved = self.retry(|channel, token| channel.snapshot(token))?;
-        saved.and_then(accounts_of).map(Some).map_err(|error| {
+        self.read_snapshot(accounts_of).map(Some)
+    }
+
+    /// Reads a snapshot of etcd, which the first call downloads. That needs the role `root`.
+    pub(super) fn read_snapshot<T>(
+        &mut self,
+        read: impl FnOnce(File) -> io::Result<T>,
+    ) -> Result<T, Refused> {
+        let saved = match self.snapshot.take() {
+            Some(file) => Ok(file),
+            None => self.retry(|channel, token| channel.snapshot(token))?,
+        };
+        let copy = saved.and_then(|file| self.snapshot.insert(file).try_clone());
+        copy.and_then(read).map_err(|error| {
             let directory = std::env::temp_dir();
             let message =
                 format!("cannot use a snapshot of etcd in {}: {error}", directory.display());

@@ -1,9 +1,10 @@
 //! A running etcd as the source of an import.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use plinth_etcd::KeyValue;
-use plinth_etcd_snapshot::Accounts;
+use plinth_etcd_snapshot::{Accounts, PastChange, history_of};
 
 use super::client::Client;
 use super::source::{Source, SourceLease, Visitor};
@@ -60,6 +61,15 @@ impl Source for LiveEtcd {
                 remaining: lease.ttl.saturating_add(1),
             })
         })
+    }
+
+    /// A watch of the past would need no role `root`, but etcd loads its whole history into memory for every thousand revisions
+    /// that it sends.
+    fn history(
+        &mut self,
+        visit: &mut dyn FnMut(PastChange),
+    ) -> Result<Option<RangeInclusive<i64>>, Refused> {
+        self.client.read_snapshot(|file| history_of(file, visit))
     }
 
     fn omit_other_leases(&mut self) {

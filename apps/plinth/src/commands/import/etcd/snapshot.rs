@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::RangeInclusive;
 
 use plinth_api::leases::Ttl;
 use plinth_etcd::KeyValue;
-use plinth_etcd_snapshot::{Accounts, LeaseRecord, Producer, Snapshot};
+use plinth_etcd_snapshot::{Accounts, LeaseRecord, PastChange, Producer, Snapshot};
 
 use super::source::{Source, SourceLease, Visitor};
 use crate::connection::request::Refused;
@@ -102,6 +103,13 @@ impl Source for SnapshotFile {
                 remaining: if remaining_ttl > 0 { remaining_ttl } else { ttl },
             })
         })
+    }
+
+    fn history(
+        &mut self,
+        visit: &mut dyn FnMut(PastChange),
+    ) -> Result<Option<RangeInclusive<i64>>, Refused> {
+        self.snapshot.history(visit).map_err(|error| unreadable(&self.name, &error))
     }
 
     fn omit_other_leases(&mut self) {

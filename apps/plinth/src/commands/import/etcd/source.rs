@@ -1,7 +1,9 @@
 //! The interface that a running etcd and a snapshot share.
 
+use std::ops::RangeInclusive;
+
 use plinth_etcd::KeyValue;
-use plinth_etcd_snapshot::{Accounts, Producer};
+use plinth_etcd_snapshot::{Accounts, PastChange, Producer};
 
 use crate::connection::request::Refused;
 
@@ -26,6 +28,12 @@ pub(super) trait Source {
 
     /// Visits the leases, including every one that a key names. The keys must have been read.
     fn leases(&mut self, visit: Visitor<'_, SourceLease>) -> Result<(), Refused>;
+
+    /// Visits the history of all keys, as [`plinth_etcd_snapshot::history_of`] does. It may go on after the imported revision.
+    fn history(
+        &mut self,
+        visit: &mut dyn FnMut(PastChange),
+    ) -> Result<Option<RangeInclusive<i64>>, Refused>;
 
     /// Makes [`Source::leases`] visit only the leases of the selected keys. Call it before the keys are read.
     fn omit_other_leases(&mut self);
