@@ -8,6 +8,7 @@ use utoipa::openapi::OpenApi;
 use crate::context::Context;
 use crate::document::{self, LazyDocument, Statuses};
 use crate::link::LinkServer;
+use crate::pulse::Pulse;
 use crate::request_metrics::RequestMetrics;
 use crate::routes::Routes;
 use crate::shell::{Shell, ShellOptions};
@@ -45,6 +46,7 @@ impl Routes<()> {
             scope: context.scope().clone(),
             connections: context.connections().clone(),
             line: context.lines(),
+            pulse: Pulse::start(context.runtime().clone(), context.scope(), context.lines()),
             routes: self.links,
             metrics: Arc::clone(&metrics),
         });

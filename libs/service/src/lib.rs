@@ -40,6 +40,7 @@ mod mailbox;
 mod monitor;
 mod operation;
 mod pool;
+mod pulse;
 mod rebinding;
 mod relay;
 mod request_info;

@@ -1,5 +1,6 @@
 //! The monitor stream: a line every 100 ms while a process makes progress, and the end of the stream the moment
-//! it dies. `heartbeat_thread` keeps the lines of a busy process on time.
+//! it dies. `heartbeat_thread` keeps the lines of a busy process on time. A watcher in the same process reads the
+//! service's `pulse` instead.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
+use futures::stream::BoxStream;
 use http::{HeaderValue, Method, Request, header};
 use http_body_util::{BodyDataStream, BodyExt as _, Limited};
 use hyper::body::Incoming;
@@ -16,6 +18,7 @@ use plinth_api::{ErrorCode, HEADER_INCARNATION, Problem, Target, TimeLimit, Tran
 use plinth_types::ServiceRef;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::link::LinkServer;
 use crate::{Context, Failure, heartbeat_thread};
 
 /// The time between two lines.
@@ -107,44 +110,72 @@ pub async fn watch(
     mut on_line: impl FnMut(MonitorLine) + Send,
 ) -> MonitorEnd {
     let mut patience = silence();
-    let body = match open(context, target, patience).await {
-        Ok(body) => body,
-        Err(end) => return end,
+    let neighbours = context.runtime().neighbours();
+    let neighbour = target.incarnation.and_then(|process| neighbours.find::<LinkServer>(process.0));
+    let pulse = neighbour.map(|server| server.pulse.clone());
+    let mut lines: Lines = match pulse {
+        Some(pulse) => pulse.beats(PERIOD).map(Ok).boxed(),
+        None => match open(context, target, patience).await {
+            Ok(body) => parse(body),
+            Err(end) => return end,
+        },
     };
+
     let mut deadline = Instant::now() + patience;
-    let mut chunks = BodyDataStream::new(body);
-    let mut buffer = BytesMut::new();
     let mut extensions = 0;
     loop {
-        match timeout_at(deadline, chunks.next()).await {
+        let line = match timeout_at(deadline, lines.next()).await {
             // After a stall of this process, lines may be waiting in the socket, and a peer that shares the process or the
             // machine has had no chance to send any.
             Err(_) if deadline.elapsed() >= LATE && extensions < EXTENSIONS => {
                 extensions += 1;
                 deadline = Instant::now() + PERIOD;
+                continue;
             }
             Err(_) => return MonitorEnd::Silent { after: patience },
             Ok(None) => return gone("the stream ended"),
-            Ok(Some(Err(error))) => return gone(format!("the stream broke: {error}")),
-            Ok(Some(Ok(chunk))) => buffer.extend_from_slice(&chunk),
-        }
-        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let line = buffer.split_to(end + 1);
-            let Ok(line) = serde_json::from_slice::<MonitorLine>(&line) else {
-                return gone("what answers is not a monitor stream");
-            };
-            (patience, extensions) = (silence(), 0);
-            deadline = Instant::now() + patience;
-            let exit = line.exit.clone().map(|reason| (reason, line.suspects.clone()));
-            on_line(line);
-            if let Some((reason, suspects)) = exit {
-                return MonitorEnd::Exited { reason, suspects };
-            }
-        }
-        if buffer.len() > LINE_LIMIT {
-            return gone("what answers is not a monitor stream");
+            Ok(Some(Err(end))) => return end,
+            Ok(Some(Ok(line))) => line,
+        };
+
+        (patience, extensions) = (silence(), 0);
+        deadline = Instant::now() + patience;
+        let exit = line.exit.clone().map(|reason| (reason, line.suspects.clone()));
+        on_line(line);
+        if let Some((reason, suspects)) = exit {
+            return MonitorEnd::Exited { reason, suspects };
         }
     }
+}
+
+type Lines = BoxStream<'static, Result<MonitorLine, MonitorEnd>>;
+
+/// Reads the lines of a monitor stream.
+fn parse(body: Incoming) -> Lines {
+    const FOREIGN: &str = "the response is not a monitor stream";
+    let mut chunks = BodyDataStream::new(body);
+    let lines = async_stream::stream! {
+        let mut buffer = BytesMut::new();
+        while let Some(chunk) = chunks.next().await {
+            match chunk {
+                Ok(chunk) => buffer.extend_from_slice(&chunk),
+                Err(error) => {
+                    yield Err(gone(format!("the stream broke: {error}")));
+                    break;
+                }
+            }
+
+            while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                let line = buffer.split_to(end + 1);
+                yield serde_json::from_slice::<MonitorLine>(&line).map_err(|_| gone(FOREIGN));
+            }
+            if buffer.len() > LINE_LIMIT {
+                yield Err(gone(FOREIGN));
+                break;
+            }
+        }
+    };
+    lines.boxed()
 }
 
 fn gone(detail: impl Into<String>) -> MonitorEnd {

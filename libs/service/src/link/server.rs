@@ -28,6 +28,7 @@ use super::frame::{self, Call, Frame, Kind};
 use super::outbox::Outbox;
 use super::{REQUEST_LIMIT, make_room};
 use crate::connections::Connections;
+use crate::pulse::Pulse;
 use crate::request_metrics::{RequestMetrics, SuccessSeries};
 use crate::{Answer, Failure, Json};
 
@@ -124,6 +125,7 @@ pub(crate) struct LinkServer {
     pub(crate) connections: Connections,
     /// The service's current epoch and state.
     pub(crate) line: watch::Receiver<MonitorLine>,
+    pub(crate) pulse: Pulse,
     pub(crate) routes: LinkRoutes<()>,
     pub(crate) metrics: Arc<RequestMetrics>,
 }

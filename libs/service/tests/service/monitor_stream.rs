@@ -158,18 +158,25 @@ async fn stall_of_the_watcher_is_not_silence_of_the_watched() {
 
 /// Watches a service whose only thread is blocked for some time. Returns the end of the watch, or `None` if lines
 /// still arrive afterwards.
-async fn watch_blocked(blocked_for: Duration, silence: Duration) -> Option<MonitorEnd> {
+async fn watch_blocked(
+    [watching, watched]: [Runtime; 2],
+    blocked_for: Duration,
+    silence: Duration,
+) -> Option<MonitorEnd> {
     let (started, context) = oneshot::channel();
     let (stop, stopped) = oneshot::channel::<()>();
     let thread = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async move {
-            let hosted = host().await;
+            let hosted = host_in(watched, Secrets::default()).await;
             assert!(started.send((hosted.context.clone(), Handle::current())).is_ok());
             let _ = stopped.await;
         });
     });
-    let (watcher, (context, runtime)) = (host().await, within(context).await.unwrap());
+    let watcher = host_in(watching, Secrets::default()).await;
+    let (context, runtime) = within(context).await.unwrap();
+    // A service is a neighbour once its first task has run.
+    runtime.spawn(async {}).await.unwrap();
 
     let target = Target::from(context.pid());
     let (heard, mut lines) = mpsc::unbounded_channel();
@@ -197,12 +204,54 @@ async fn watch_blocked(blocked_for: Duration, silence: Duration) -> Option<Monit
 
 #[tokio::test]
 async fn a_busy_process_is_not_silent() {
-    let end = watch_blocked(Duration::from_millis(900), Duration::from_millis(600)).await;
-    assert_eq!(end, None);
+    let (busy, silence) = (Duration::from_millis(900), Duration::from_millis(600));
+    let (apart, together) = tokio::join!(
+        biased;
+        watch_blocked(two_processes(), busy, silence),
+        watch_blocked(one_process(), busy, silence),
+    );
+    assert_eq!((apart, together), (None, None));
 }
 
 #[tokio::test]
 async fn a_stuck_process_is_silent() {
     let silence = Duration::from_millis(600);
-    assert_eq!(watch_blocked(PATIENCE, silence).await, Some(MonitorEnd::Silent { after: silence }));
+    let (apart, together) = tokio::join!(
+        biased;
+        watch_blocked(two_processes(), PATIENCE, silence),
+        watch_blocked(one_process(), PATIENCE, silence),
+    );
+    assert_eq!(apart, Some(MonitorEnd::Silent { after: silence }));
+    assert_eq!(together, apart);
+}
+
+fn two_processes() -> [Runtime; 2] {
+    [Runtime::real(), Runtime::real()]
+}
+
+fn one_process() -> [Runtime; 2] {
+    let runtime = Runtime::real();
+    [runtime.clone(), runtime]
+}
+
+#[tokio::test]
+async fn a_neighbour_is_watched_without_a_connection() {
+    let runtime = Runtime::real()
+        .with_network(|plain| Arc::new(EndlessHandshakes(plain)) as Arc<dyn Network>);
+    let host = || host_in(runtime.clone(), Secrets::default());
+    let (watcher, exiting, killed) = (host().await, host().await, host().await);
+
+    let (mut lines, end) = watched(&watcher, exiting.target());
+    exiting.context.set_state("locking");
+    for _ in 0..3 {
+        assert_eq!(within(lines.recv()).await.unwrap(), MonitorLine::new(Epoch(0), "locking"));
+    }
+    exiting.end.send(Exit::failure("no quorum")).unwrap();
+    let exited = MonitorEnd::Exited { reason: "no quorum".to_owned(), suspects: vec![] };
+    assert_eq!(within(end).await.unwrap(), Some(exited));
+
+    let (mut lines, end) = watched(&watcher, killed.target());
+    within(lines.recv()).await.unwrap();
+    drop(killed.life);
+    assert!(matches!(within(end).await.unwrap(), Some(MonitorEnd::Gone { .. })));
 }
