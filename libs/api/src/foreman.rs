@@ -229,7 +229,7 @@ pub struct RetireWorker {
     pub epoch: Epoch,
 }
 
-/// A worker's registration, sent at startup and then every second.
+/// A worker's registration, sent at startup and then every second, or as a long poll.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Announcement {
     /// The worker's name on its node.
@@ -242,13 +242,19 @@ pub struct Announcement {
     /// The highest format level that the worker supports, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level: Option<u32>,
+    /// The last response, if that allows waiting. The foreman then responds once it has another, or after ten seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub known: Option<AnnounceResponse>,
 }
 
 impl Announcement {
+    /// The longest time for which a foreman holds an announcement.
+    pub const WAIT: Duration = Duration::from_secs(10);
+
     /// What a process of this release announces.
     #[must_use]
     pub const fn new(name: ServiceName, pid: Pid, store: Option<StoreId>) -> Announcement {
-        Announcement { name, pid, store, format_level: Some(FORMAT_LEVEL) }
+        Announcement { name, pid, store, format_level: Some(FORMAT_LEVEL), known: None }
     }
 }
 
@@ -265,6 +271,9 @@ pub struct AnnounceResponse {
     /// The coordinators' addresses as known to the foreman; empty if unknown.
     #[serde(default)]
     pub coordinators: Vec<CoordinatorContact>,
+    /// True if the worker runs in the foreman's process, and so need not show every second that it is alive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_wait: bool,
 }
 
 /// Asks for health.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plinth_api::Target;
 use plinth_api::foreman::{ANNOUNCE, AnnounceResponse, Announcement};
-use plinth_types::StoreId;
+use plinth_types::{ServiceKind, StoreId};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -32,9 +32,10 @@ impl From<watch::Receiver<Option<StoreId>>> for AnnouncedStore {
     }
 }
 
-/// Announces the service to its node's foreman: at once, when the store changes, and every second,
-/// for ever. What comes out is the foreman's last answer; the cluster that it names becomes the
-/// service's own, where it knew none.
+/// Announces the service to its node's foreman: at once, when the store changes, and every second. In the foreman's own
+/// process, it instead waits for the response to change.
+///
+/// Returns the foreman's last response. A service that knows no cluster adopts the one named there.
 pub fn announce(
     context: &Context,
     foreman: Target,
@@ -53,11 +54,21 @@ async fn keep_announcing(
     mut store: watch::Receiver<Option<StoreId>>,
     responses: watch::Sender<Option<AnnounceResponse>>,
 ) {
-    let mut last_error = None;
+    let (mut last_error, mut known) = (None, None);
     loop {
         let (name, pid) = (context.service().name, context.pid().clone());
-        let announcement = Announcement::new(name, pid, *store.borrow_and_update());
-        let answer = context.peers().call(&foreman, &ANNOUNCE, &announcement, None, PERIOD).await;
+        let mut announcement = Announcement::new(name, pid, *store.borrow_and_update());
+        announcement.known = known.take();
+
+        let is_waiting = announcement.known.is_some();
+        let limit = if is_waiting { PERIOD + Announcement::WAIT } else { PERIOD };
+        let call =
+            async { context.peers().call(&foreman, &ANNOUNCE, &announcement, None, limit).await };
+        let answer = tokio::select! {
+            biased;
+            answer = call => answer,
+            Ok(()) = store.changed(), if is_waiting => continue,
+        };
         match answer {
             Ok(response) => {
                 if context.cluster().is_none()
@@ -72,6 +83,11 @@ async fn keep_announcing(
                     context.remove_check(STOPPING_CHECK);
                 }
                 last_error = None;
+
+                // A gateway judges by the regular responses whether its foreman hangs.
+                if response.may_wait && name.kind != ServiceKind::Gateway {
+                    known = Some(response.clone());
+                }
                 responses.send_replace(Some(response));
             }
             // Said once, not every second.

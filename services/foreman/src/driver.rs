@@ -293,11 +293,8 @@ impl Driver {
                 if let Ok(Some(lost)) = response {
                     tracing::warn!(worker = %announcement.name, %lost, "the worker's directory was lost, and it has begun a new one");
                 }
-                let response = response.map(|_| AnnounceResponse {
-                    stopping: self.planned_stop.is_some(),
-                    cluster: self.machine.cluster(),
-                    coordinators: self.heard.coordinators.clone(),
-                });
+                let may_wait = self.machine.is_task(announcement.name);
+                let response = response.map(|_| self.announce_response(may_wait));
                 if let Err(refusal) = &response {
                     tracing::warn!(worker = %announcement.name, pid = %announcement.pid, %refusal, "an announcement is refused");
                 }
@@ -338,6 +335,15 @@ impl Driver {
             }
         }
         Ok(None)
+    }
+
+    fn announce_response(&self, may_wait: bool) -> AnnounceResponse {
+        AnnounceResponse {
+            stopping: self.planned_stop.is_some(),
+            cluster: self.machine.cluster(),
+            coordinators: self.heard.coordinators.clone(),
+            may_wait,
+        }
     }
 
     /// Applies a coordinator's response to this node's report.
@@ -507,6 +513,7 @@ impl Driver {
         next.report.stopping = self.planned_stop.is_some();
         next.report.waits_to_stop = self.waits_to_stop;
         next.report.is_prepared = self.is_prepared;
+        next.news = self.announce_response(true);
         self.snapshot.send_if_modified(|current| {
             let differs = **current != next;
             if differs {
@@ -613,6 +620,7 @@ fn snapshot(context: &Context, config: &Config, machine: &Workers) -> Snapshot {
             resources: None,
         },
         missing: machine.health().missing,
+        news: AnnounceResponse::default(),
     }
 }
 

@@ -63,6 +63,8 @@ pub(crate) struct Snapshot {
     pub(crate) report: NodeReport,
     /// The workers that are missing.
     pub(crate) missing: Vec<ServiceName>,
+    /// The response to an announcement that may wait.
+    pub(crate) news: AnnounceResponse,
 }
 
 impl Snapshot {

@@ -167,7 +167,16 @@ async fn announce(handle: Handle, announcement: Announcement) -> Answer<Announce
         tracing::warn!(worker = %name, process = %other, second = %announcement.pid, "a second process claims the worker's name, and is refused");
         return Err(Refusal::OtherProcess { name }.into());
     }
-    handle.ask(|answer| Message::Announce(announcement, answer)).await.map(Json)
+
+    let known = announcement.known.clone();
+    let response = handle.ask(|answer| Message::Announce(announcement, answer)).await?;
+    if !response.may_wait || known.as_ref() != Some(&response) {
+        return Ok(Json(response));
+    }
+
+    handle.wait(Announcement::WAIT, |snapshot| snapshot.news != response).await;
+    let news = handle.snapshot.borrow().news.clone();
+    Ok(Json(news))
 }
 
 async fn health(handle: Handle, query: HealthQuery) -> Answer<Health> {

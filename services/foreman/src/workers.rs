@@ -63,7 +63,7 @@ pub struct Workers {
     processes: u64,
     stopping: bool,
     commands: Vec<Command>,
-    /// The time of the latest announcement, which each worker makes every second.
+    /// The time of the latest announcement, which is a few seconds old at most.
     announced_at: Duration,
 }
 
@@ -322,6 +322,14 @@ impl Workers {
         entry.store = given.store.or(entry.store);
         entry.format_level = given.format_level;
         Ok(another.map(|(lost, _)| lost))
+    }
+
+    /// Returns true if a worker runs in this process. Its end is noticed without announcements, and it never has to announce
+    /// itself to a later foreman.
+    #[must_use]
+    pub fn is_task(&self, name: ServiceName) -> bool {
+        let life = self.entries.get(&name).map(|entry| &entry.life);
+        matches!(life, Some(Life::Ours(ours)) if ours.process.is_none())
     }
 
     /// A process was started.

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod announcements;
 mod metrics;
 mod names;
 mod removal;
