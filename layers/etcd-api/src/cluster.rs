@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
-use futures::future::{join_all, join3};
+use futures::future::{join_all, join4};
 use plinth_access::errors::{failed, unfinished_import};
 use plinth_api::coordinator::{MOVE_LEADER, MoveLeader, NODES};
 use plinth_api::director::LiveLayout;
@@ -17,7 +17,7 @@ use plinth_etcd::{
     MoveLeaderResponse, Status, StatusRequest, StatusResponse,
 };
 use plinth_service::Caller;
-use plinth_status::etcd_members::{Alarm, EtcdSurvey};
+use plinth_status::etcd_members::{Alarm, EtcdSurvey, LEADER_FRESH_FOR};
 use plinth_system_config::{NodeState, Recorded};
 use plinth_types::{NodeId, ServiceKind, ServiceRef, Tag};
 use tokio::time::{Instant, sleep};
@@ -54,13 +54,16 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
         status.errors.push(Status::NO_LEADER.message.into_owned());
         return Ok(status);
     }
-    let version = server
-        .gateway
-        .observer
-        .readiness
-        .read_version(server.gateway.engine.deadline())
-        .await
-        .map_err(failed)?;
+
+    let (members, observer) = (&server.members, &server.gateway.observer);
+    let (version, leader, sizes, alarms) = join4(
+        observer.readiness.read_version(server.gateway.engine.deadline()),
+        members.leader(observer, false),
+        members.sizes(observer, false),
+        alarms(server),
+    )
+    .await;
+    let version = version.map_err(failed)?;
     if server.gateway.imports.is_whole_unfinished(&admission, version).await {
         status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
@@ -74,10 +77,6 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
             .unwrap_or_else(|_| admission.estimated_revision(version)),
     };
 
-    let (members, observer) = (&server.members, &server.gateway.observer);
-    let (leader, sizes, alarms) =
-        join3(members.leader(observer, false), members.sizes(observer, false), alarms(server))
-            .await;
     if leader.member.is_none() {
         status.errors.push(Status::NO_LEADER.message.into_owned());
     }
@@ -144,6 +143,7 @@ pub(super) async fn move_leader(
     // The leadership may move even if the call fails or its client leaves.
     call.audit_act();
     move_leadership(call, target.node.clone()).await?;
+    sleep(LEADER_FRESH_FOR).await;
     Ok(MoveLeaderResponse { header: call.header(0) })
 }
 

@@ -12,7 +12,7 @@ use plinth_service::{Condition, Failure, KnownCoordinators, Peers};
 use plinth_types::{ConfigVersion, Epoch, ServiceRef};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::interval;
+use tokio::time::{Instant, sleep_until};
 
 /// The time limit for a query to a coordinator or director.
 pub const ASK: Duration = Duration::from_millis(700);
@@ -120,10 +120,15 @@ impl Coordinators {
         let (named, others) = self.known.likely();
         let (mut left, mut others) = (named.iter(), others.iter());
         let mut asked = FuturesUnordered::new();
-        let mut ticks = interval(STAGGER);
+        let mut next_at = Instant::now();
         loop {
+            // Even a timer that is already due waits for the next millisecond.
             if asked.is_empty() {
-                ticks.reset_immediately();
+                let Some(target) = left.next().or_else(|| others.next()) else {
+                    return stale.ok_or(last);
+                };
+                asked.push(peers.answered(target, endpoint, &Nothing {}, ASK));
+                next_at = Instant::now() + STAGGER;
             }
             tokio::select! {
                 biased;
@@ -133,16 +138,12 @@ impl Coordinators {
                     Err(error) if goes_on(&error) => last = no_answer(&error),
                     Err(error) => return Err(error.into()),
                 },
-                _ = ticks.tick() => match left.next() {
-                    Some(target) => asked.push(peers.answered(target, endpoint, &Nothing {}, ASK)),
-                    None if asked.is_empty() => match others.next() {
-                        Some(target) => {
-                            asked.push(peers.answered(target, endpoint, &Nothing {}, ASK));
-                        }
-                        None => return stale.ok_or(last),
-                    },
-                    None => {}
-                },
+                () = sleep_until(next_at) => {
+                    next_at = Instant::now() + STAGGER;
+                    if let Some(target) = left.next() {
+                        asked.push(peers.answered(target, endpoint, &Nothing {}, ASK));
+                    }
+                }
             }
         }
     }

@@ -29,6 +29,8 @@ use super::observer::Observer;
 
 /// How long the members, the sizes and the alarms are reused.
 const FRESH_FOR: Duration = Duration::from_secs(2);
+/// How long the leader is reused. A move of the leadership responds only after this time, so that every gateway then shows it.
+pub const LEADER_FRESH_FOR: Duration = Duration::from_millis(200);
 /// How long a gateway stays a member after the coordinators have stopped reporting it.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 
@@ -120,12 +122,12 @@ impl EtcdMembers {
         Some(survey)
     }
 
-    /// Returns the leader as of this call, so that all gateways show a completed move at once.
+    /// Returns the leader as of at most [`LEADER_FRESH_FOR`] ago.
     pub async fn leader(&self, observer: &Observer, is_cut_off: bool) -> EtcdLeader {
         if is_cut_off {
             return EtcdLeader { member: None, ..self.leader.last() };
         }
-        self.leader.get(Duration::ZERO, async { Some(self.find_leader(observer).await) }).await
+        self.leader.get(LEADER_FRESH_FOR, async { Some(self.find_leader(observer).await) }).await
     }
 
     async fn find_leader(&self, observer: &Observer) -> EtcdLeader {
