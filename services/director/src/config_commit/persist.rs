@@ -140,7 +140,10 @@ async fn prove(
     let ask = |store: StoreId, service: ServiceRef, pause: Duration| {
         let has_left = left.contains(&store);
         async move {
-            sleep(pause).await;
+            // Even a timer of zero waits for the next millisecond.
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
             let answer = match has_left {
                 true => keep_at_leaver(ctx, plan, store, &service).await.map(|()| None),
                 false => shard_config(ctx, store, &service, version).await.map(Some),

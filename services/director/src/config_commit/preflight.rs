@@ -101,7 +101,10 @@ async fn await_majority(
 ) -> Result<(), BTreeMap<ServiceRef, String>> {
     let deadline = Instant::now() + CONFIG_TEAM_TIMEOUT;
     let ask = |member: Member, pause: Duration| async move {
-        sleep(pause).await;
+        // Even a timer of zero waits for the next millisecond.
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
         let result = probe(ctx, &member, requirement).await;
         (member, result)
     };
