@@ -27,11 +27,6 @@ pub(crate) fn old_read_version(
     if runtime.fault("client.old_read_version") { recent() } else { None }
 }
 
-/// A read version counts although the log that the client was to ask has not confirmed the epoch.
-pub(crate) fn on_own_log(runtime: &Runtime, is_confirmed: bool) -> bool {
-    is_confirmed || runtime.fault("client.ignores_own_log")
-}
-
 /// A selector names the key after the right one.
 pub(crate) fn on_selector(runtime: &Runtime, number: usize) -> usize {
     number + usize::from(runtime.fault("client.selector_off_by_one"))

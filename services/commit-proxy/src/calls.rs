@@ -172,7 +172,7 @@ pub(crate) async fn read_version(
     done(round, result, |round, (version, fastest)| Done::Read(round, version, fastest))
 }
 
-/// Asks the `near` logs. If one fails or is late, asks all logs, and returns those that made a whole quorum.
+/// Asks the `near` logs. If one fails or is late, asks all logs too. Returns the logs of a whole quorum if that came first.
 async fn confirm_partly<F: Future<Output = Result<(), PeerFailure>>>(
     quorums: &LogQuorums,
     near: &[usize],
@@ -180,13 +180,19 @@ async fn confirm_partly<F: Future<Output = Result<(), PeerFailure>>>(
     ask: impl Fn(usize) -> F,
 ) -> Result<Option<Arc<[usize]>>, PeerFailure> {
     let calls: Vec<F> = near.iter().copied().map(&ask).collect();
-    match timeout(CONFIRMATION_DELAY, try_join_all(calls)).await {
-        Ok(Ok(_)) => Ok(None),
-        Ok(Err(failure)) if failure.is_superseded => Err(failure),
-        Ok(Err(_)) | Err(_) => {
-            let all: Arc<[usize]> = (0..logs).collect();
-            confirm_by_quorum(quorums, all, logs, ask).await.map(Some)
-        }
+    let mut calls = pin!(try_join_all(calls));
+    let is_late = match timeout(CONFIRMATION_DELAY, &mut calls).await {
+        Ok(Ok(_)) => return Ok(None),
+        Ok(Err(failure)) if failure.is_superseded => return Err(failure),
+        Ok(Err(_)) => false,
+        Err(_) => true,
+    };
+
+    let all: Arc<[usize]> = (0..logs).collect();
+    tokio::select! {
+        biased;
+        Ok(_) = calls, if is_late => Ok(None),
+        whole = confirm_by_quorum(quorums, all, logs, ask) => whole.map(Some),
     }
 }
 

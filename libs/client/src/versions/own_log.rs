@@ -25,7 +25,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::attempts::Deadline;
 use crate::env::Env;
-use crate::faults;
 use crate::topology::Topology;
 
 /// How much later than the proxy the log may respond.
@@ -54,35 +53,46 @@ impl OwnLog {
         count: u32,
         deadline: Deadline,
     ) -> Result<ReadVersion, CallError> {
-        let (epoch, target) = (topology.epoch(), Target::from(proxy));
-        let request = ReadVersionRequest { epoch, count, confirming_log: None };
+        let (epoch, target) = (topology.epoch(), &Target::from(proxy));
+        let ask_proxy = |confirming_log| async move {
+            let request = ReadVersionRequest { epoch, count, confirming_log };
+            env.peers.call(target, &READ_VERSION, &request, Some(epoch), deadline.left()).await
+        };
+        let Some(log) = self.choose(topology, proxy) else { return ask_proxy(None).await };
 
-        if let Some(log) = self.choose(topology, proxy) {
-            let request = ReadVersionRequest { confirming_log: Some(log.incarnation), ..request };
-            let (log, query) = (Target::from(log), ConfirmQuery { epoch });
-            let confirming = env.peers.call(&log, &CONFIRM, &query, Some(epoch), deadline.left());
-            let mut confirming = pin!(maybe_done(confirming));
-
-            // The proxy is further away, so its request leaves first.
-            let asking =
-                env.peers.call(&target, &READ_VERSION, &request, Some(epoch), deadline.left());
-            let mut asking = pin!(asking);
-            let response = tokio::select! {
-                biased;
-                response = &mut asking => response,
-                () = &mut confirming => asking.await,
-            }?;
-
-            let _ = timeout(GRACE, &mut confirming).await;
-            let is_confirmed = matches!(confirming.take_output(), Some(Ok(_)));
-            if faults::on_own_log(&env.runtime, is_confirmed) {
-                return Ok(response);
+        let mut confirming = pin!(maybe_done(async {
+            if env.runtime.fault("client.ignores_own_log") {
+                return true;
             }
-            self.rests_until = Instant::now() + REST;
+            let (log, query) = (Target::from(log), ConfirmQuery { epoch });
+            env.peers.call(&log, &CONFIRM, &query, Some(epoch), deadline.left()).await.is_ok()
+        }));
+
+        // The proxy is further away, so its request leaves first.
+        let mut asking = pin!(ask_proxy(Some(log.incarnation)));
+        let partial = tokio::select! {
+            biased;
+            partial = &mut asking => partial,
+            () = &mut confirming => asking.await,
+        };
+        let partial = partial?;
+
+        let _ = timeout(GRACE, &mut confirming).await;
+        if matches!(confirming.as_mut().output_mut(), Some(true)) {
+            return Ok(partial);
         }
 
-        // The proxy finds a whole quorum, or learns that its epoch is over.
-        env.peers.call(&target, &READ_VERSION, &request, Some(epoch), deadline.left()).await
+        // The log has refused or is late. The proxy finds a whole quorum, or learns that its epoch is over.
+        self.rests_until = Instant::now() + REST;
+        let late = async move {
+            confirming.as_mut().await;
+            confirming.take_output()
+        };
+        tokio::select! {
+            biased;
+            Some(true) = late => Ok(partial),
+            whole = Box::pin(ask_proxy(None)) => whole,
+        }
     }
 
     /// Returns a log on this node that has a tag in common with one on the proxy's node, if those are different nodes.
