@@ -788,7 +788,13 @@ impl Database {
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
         let feed = &self.owners.watches.feed;
-        feed.changes(ranges, after, wait, within, Witness::Proxy, None).await.map(RowChanges::net)
+        let response = feed.changes(ranges, after, wait, within, Witness::Proxy, None).await?;
+
+        // A conditional write can read at this version. `after` itself is only the caller's claim.
+        if response.version > after && !response.more {
+            self.versions().learn_watched(response.version);
+        }
+        Ok(response.net())
     }
 
     /// As [`Database::prompt_row_changes`] without a wait. With a filter, the result may lack the changes that it omits, so

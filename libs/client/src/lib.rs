@@ -64,7 +64,7 @@
 //! | `commits`; `watches`; `leases` | `Commits`: each commit's attempts and marker; `Groups`: the puts and updates that wait to share a read and a commit; `Watches`: the requests that wait at storages; `Leases`: this process's reading of the lease clock |
 //! | `reads` | `Reads`: one reader for each kind of read, as listed in that module |
 //! | `replicas` | `Replicas`: the storages' health, outages and queues of reads |
-//! | `versions` | `ReadVersions`: the rounds, the newest committed version, and the last change up to each recent version |
+//! | `versions` | `ReadVersions`: the rounds and their confirmation by the own log, the cached versions, and the last change up to each recent version |
 //! | `routes` | the checks of the routes to the director and the commit proxies |
 //! | `env`, `connection`, `origin`, `batching` | `Env`: the runtime, the connections and the layout; helpers for connecting, restored clusters and batches |
 //! | `faults` | the deliberate bugs of the simulation |

@@ -36,13 +36,10 @@ use crate::faults;
 use crate::reads::Reads;
 use crate::timeline::{self, Stage};
 use crate::topology::Topology;
-use crate::versions::ReadVersions;
+use crate::versions::{CACHED_AGE, ReadVersions};
 
 /// How long the proxy of an epoch that is over may take to say what became of a commit.
 const LAST_WORD: Duration = Duration::from_millis(200);
-/// How old the read version of a blind write may be. The marker is new, so any version will do that
-/// resolvers still remember.
-const BLIND_AGE: Duration = Duration::from_secs(2);
 
 /// What is to be committed.
 #[derive(Clone, Debug, Default)]
@@ -115,6 +112,19 @@ impl Commits {
     /// [`ClientError::CommitInDoubt`] where the commit is marked by its caller, who is to look at
     /// the mark.
     pub(crate) async fn commit(
+        &self,
+        commit: Commit,
+        deadline: Deadline,
+    ) -> Result<Committed, ClientError> {
+        let is_cached = commit.begins && commit.read_version.is_some();
+        let result = self.until_settled(commit, deadline).await;
+        if is_cached && matches!(result, Ok(_) | Err(ClientError::Conflict)) {
+            self.versions.first_attempt_ended(result.is_ok());
+        }
+        result
+    }
+
+    async fn until_settled(
         &self,
         mut commit: Commit,
         deadline: Deadline,
@@ -199,20 +209,21 @@ impl Commits {
     /// Puts a key of its own into a commit, by which it can be told later whether it took effect.
     fn mark(&self, request: &mut CommitRequest) -> Marker {
         let attempt = CommitAttempt(self.env.runtime.random_u128());
-        let newest = self.versions.recent(request.epoch, BLIND_AGE).unwrap_or_default();
+        let newest = self.versions.recent(request.epoch, CACHED_AGE).unwrap_or_default();
         let marker = Marker::add_to(request, attempt, newest);
         faults::on_marked(&self.env.runtime, request);
         marker
     }
 
-    /// A version that a blind write may say it read at, and whether it was asked for to that end.
+    /// A version that a blind write may say it read at, and whether it was asked for to that end. The marker is
+    /// new, so any version will do that the resolvers still remember.
     async fn blind_version(
         &self,
         topology: &Arc<Topology>,
         fresh: bool,
         left: Duration,
     ) -> Result<Attempt<(Version, bool)>, ClientError> {
-        if let Some(version) = self.versions.recent(topology.epoch(), BLIND_AGE).filter(|_| !fresh)
+        if let Some(version) = self.versions.recent(topology.epoch(), CACHED_AGE).filter(|_| !fresh)
         {
             return Ok(Attempt::Done((version, false)));
         }

@@ -23,7 +23,6 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Transaction;
-use super::run::CACHED_AGE;
 use crate::attempts::{Deadline, PEER};
 use crate::commits::groups::{KeyWrite, Lane, MEMBER_BYTES, Member, Outcome, StageTimes};
 use crate::database::Database;
@@ -184,14 +183,14 @@ impl Rounds {
     ) -> Result<(Version, Rows), ClientError> {
         let database = &self.database;
         let is_one_key = matches!(self.lane, Lane::Key(_));
-        let cached = database.versions().cached(CACHED_AGE);
         let needs_latest = faults::on_round_version(&database.env().runtime, is_one_key);
+        let cached = if needs_latest { None } else { database.versions().for_first_attempt() };
         let version = match cached {
-            Some(version) if !needs_latest => {
+            Some(version) => {
                 transaction.use_cached(version);
                 version
             }
-            _ => database.versions().latest(deadline).await?,
+            None => database.versions().latest(deadline).await?,
         };
         transaction.set_read_version(version);
 

@@ -19,17 +19,15 @@ const BACKOFF: Duration = Duration::from_millis(4);
 /// The longest wait of all.
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// How old a version may be for [`FirstRead::Cached`]. The older it is, the likelier is a conflict.
-pub(super) const CACHED_AGE: Duration = Duration::from_millis(20);
-
 /// At which version the first attempt of [`Database::run_from`] reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirstRead {
     /// One that it asks for.
     Latest,
-    /// One that this client has just learnt, if there is one: that saves two round trips. The attempt counts only if it
-    /// commits, which proves that what it read was still current. Otherwise it is run again at the latest version. Not
-    /// for a body that reads with [`Isolation::Snapshot`](crate::Isolation::Snapshot), which no commit checks.
+    /// One that this client knows from a recent read, commit or watch, unless such attempts keep conflicting. That saves the
+    /// request for a version. The attempt counts only if it commits, which proves that its reads were still current.
+    /// Otherwise it is run again at once, at the latest version. Not for a body that reads with
+    /// [`Isolation::Snapshot`](crate::Isolation::Snapshot), which no commit checks.
     Cached,
 }
 
@@ -41,11 +39,11 @@ impl Database {
         Transaction::new(self.clone(), Deadline::after(within))
     }
 
-    /// Begins a transaction at a version that this client has just learnt, if there is one. As with
+    /// Begins a transaction at a version that this client already knows, if one is suitable. As with
     /// [`FirstRead::Cached`], its reads are valid only if it commits.
     #[must_use]
     pub fn begin_cached(&self, within: Duration) -> Option<Transaction> {
-        let version = self.versions().cached(CACHED_AGE)?;
+        let version = self.versions().for_first_attempt()?;
         let transaction = self.begin(within);
         transaction.use_cached(version);
         Some(transaction)
@@ -91,7 +89,7 @@ impl Database {
         let mut is_starved = false;
         let mut cached = match first_read {
             FirstRead::Latest => None,
-            FirstRead::Cached => self.versions().cached(CACHED_AGE),
+            FirstRead::Cached => self.versions().for_first_attempt(),
         };
         loop {
             let transaction = Transaction::new(self.clone(), deadline);
@@ -101,6 +99,8 @@ impl Database {
                     // Without a commit nothing proves that it read what is current (invariant 8, reads follow real time).
                     Ok(()) if is_cached && transaction.versionstamp().is_none() => continue,
                     Ok(()) => return Ok(value),
+                    // The cached version was outdated. That is no sign of contention, so there is nobody to wait for.
+                    Err(ClientError::Conflict | ClientError::TooOld) if is_cached => continue,
                     Err(error) => E::from(error),
                 },
                 Err(_) if is_cached => {

@@ -2,6 +2,7 @@
 //! round serves them all. A round serves only who asked before it was sent, so that what it answers
 //! is not older than the question.
 
+mod first_attempts;
 mod own_log;
 mod spans;
 
@@ -18,6 +19,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+pub(crate) use self::first_attempts::CACHED_AGE;
+use self::first_attempts::FirstAttempts;
 use self::own_log::OwnLog;
 use self::spans::Spans;
 use crate::attempts::{Attempt, Attempts, Deadline, PEER, retry_read};
@@ -65,6 +68,7 @@ pub(crate) struct ReadVersions {
     /// The last change up to each recent read version.
     spans: Spans,
     node: Arc<OnceLock<NodeId>>,
+    first_attempts: Arc<Mutex<FirstAttempts>>,
 }
 
 impl ReadVersions {
@@ -77,6 +81,7 @@ impl ReadVersions {
             newest: Arc::default(),
             spans: Spans::default(),
             node: Arc::default(),
+            first_attempts: Arc::default(),
         };
         let (learning, spans) = (Arc::clone(&versions.newest), versions.spans.clone());
         let mut own_log = OwnLog::new(Arc::clone(&versions.node));
@@ -145,6 +150,26 @@ impl ReadVersions {
     /// As [`ReadVersions::recent`], for the current epoch.
     pub(crate) fn cached(&self, age: Duration) -> Option<Version> {
         self.recent(self.env.topology()?.epoch(), age)
+    }
+
+    /// Notes a committed version that a watch has reached.
+    pub(crate) fn learn_watched(&self, version: Version) {
+        self.first_attempts.lock().watched(version);
+    }
+
+    /// Returns the cached version at which a transaction should make its first attempt, if any.
+    pub(crate) fn for_first_attempt(&self) -> Option<Version> {
+        let (epoch, first) = self
+            .env
+            .followed
+            .look(|topology| (topology.epoch(), topology.live.config.layout.first_version))?;
+        let learnt = self.recent(epoch, CACHED_AGE);
+        self.first_attempts.lock().begin(learnt, first)
+    }
+
+    /// Notes whether the resolvers have accepted an attempt at such a version.
+    pub(crate) fn first_attempt_ended(&self, has_won: bool) {
+        self.first_attempts.lock().ended(has_won);
     }
 
     /// Returns a committed version of an epoch that covers every commit acknowledged more than `age` ago.

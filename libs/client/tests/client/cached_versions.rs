@@ -106,6 +106,12 @@ async fn an_attempt_at_a_cached_version_that_fails_is_run_again() {
 }
 
 #[tokio::test]
+async fn the_attempt_after_a_lost_one_does_not_use_a_cached_version() {
+    let world = after_an_outdated_read(|transaction| transaction.clear(&KEY)).await;
+    assert!(world.database.begin_cached(WITHIN).is_none());
+}
+
+#[tokio::test]
 async fn a_commit_at_a_cached_version_conflicts_and_counts_against_the_rate() {
     let world = after_an_outdated_read(|transaction| transaction.clear(&KEY)).await;
     assert!(world.first.script(|script| script.commits[0].begins));

@@ -1,0 +1,89 @@
+//! The shortcuts to a read version: the confirmation by a client's own log, and the cached version (ADR 16).
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures::future::join;
+use plinth_test_simulation::Shape;
+use tokio::time::sleep;
+
+use crate::groups::{call, check, number, requests};
+use crate::harness::simulate_on;
+use crate::updates::update;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Cuts the proxy off from the other logs, so that only a client's log can complete its quorum.
+fn read_at_an_isolated_proxy(control: Option<&str>) -> Result<(), String> {
+    let mut shape = Shape::default();
+    (shape.parameters.commit_proxies, shape.parameters.peer_timeout_ms) = (1, 10_000);
+
+    simulate_on(&shape, 3, control, async |bed| {
+        let clients = [bed.database(), bed.database()];
+        for client in &clients {
+            client.read_version(5 * SECOND).await?;
+        }
+        let topology = clients[0].topology().context("a layout")?;
+        ensure!(topology.live.config.layout.majority, "the layout needs all logs");
+        let proxy = topology.commit_proxy(0).context("a proxy")?.node.to_string();
+        let others: Vec<&str> =
+            ["node-1", "node-2", "node-3"].into_iter().filter(|node| *node != proxy).collect();
+
+        for (client, node) in clients.iter().zip(&others) {
+            client.set_node(node.parse().expect("a node"));
+            turmoil::hold(proxy.as_str(), *node);
+        }
+        turmoil::hold("user", others[1]);
+
+        // For all that the second client can know, a later epoch has locked both other logs and committed on them.
+        let (confirmed, unconfirmed) =
+            join(clients[0].read_version(SECOND), clients[1].read_version(SECOND)).await;
+        ensure!(confirmed.is_ok(), "the own log did not count: {confirmed:?}");
+        let has_moved_on = clients[1].topology().is_some_and(|now| now.epoch() > topology.epoch());
+        ensure!(
+            unconfirmed.is_err() || has_moved_on,
+            "a version without a quorum: {unconfirmed:?}"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn the_own_log_completes_the_quorum_only_if_it_confirms() -> Result<(), String> {
+    read_at_an_isolated_proxy(None)
+}
+
+#[test]
+fn a_client_that_ignores_its_own_log_reads_without_a_quorum() {
+    let error = read_at_an_isolated_proxy(Some("client.ignores_own_log")).expect_err("the control");
+    assert!(error.contains("without a quorum"), "{error}");
+}
+
+#[test]
+fn updates_through_gateways_that_watch_need_no_read_versions() {
+    const UPDATES: u64 = 60;
+    check(None, async |bed| {
+        // The key is `hot`. Each update compares the revision that another gateway has written.
+        let updating = async {
+            sleep(SECOND).await;
+            let (before, mut revision) = (requests(bed, "/v1/read_versions"), 0);
+            for client in 0..UPDATES as usize {
+                let response = call(bed, client, "kv/txn", update("aG90", revision, "", 0)).await?;
+                ensure!(response["succeeded"] == true, "{response}");
+                revision = number(&response["header"]["revision"]);
+                sleep(SECOND / 20).await;
+            }
+            anyhow::Ok(requests(bed, "/v1/read_versions") - before)
+        };
+        let watching = (0..3).map(async |gateway| {
+            let listener = bed.anonymous.at(gateway).listening(10 * SECOND);
+            listener.send("GET /v1/keys?prefix=h&watch").await
+        });
+        let (asked, _) = join(updating, futures::future::join_all(watching)).await;
+
+        // The gateways' periodic work asks for some too.
+        let asked = asked?;
+        ensure!(asked < UPDATES * 2 / 3, "{asked} read versions for {UPDATES} updates");
+        Ok(())
+    });
+}
