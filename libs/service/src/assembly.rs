@@ -6,7 +6,7 @@ use axum::Router;
 use utoipa::openapi::OpenApi;
 
 use crate::context::Context;
-use crate::document::{self, LazyDocument, Statuses};
+use crate::document::{self, LazyDocument, Part, Statuses};
 use crate::link::LinkServer;
 use crate::pulse::Pulse;
 use crate::request_metrics::RequestMetrics;
@@ -22,10 +22,9 @@ impl<S> Routes<S> {
     }
 
     /// The parts of the document: it is whole once it is finished.
-    fn parts(&self) -> Vec<Arc<OpenApi>> {
-        let mut parts =
-            vec![Arc::clone(&self.document), Arc::clone(&health::shared_routes().document)];
-        parts.extend(self.browsable.then(|| Arc::clone(&docs::shared_routes().document)));
+    fn parts(&self) -> Vec<Part> {
+        let mut parts = vec![self.document.clone(), health::shared_routes().document.clone()];
+        parts.extend(self.browsable.then(|| docs::shared_routes().document.clone()));
         parts
     }
 }

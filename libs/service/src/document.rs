@@ -1,6 +1,7 @@
 //! A service's OpenAPI document: what the routes declare, what the shell adds to each of them, and
 //! its one text, which is both served and committed.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
@@ -119,19 +120,68 @@ pub(crate) fn declare(operation: &mut Operation, codes: &[ErrorCode]) {
     }
 }
 
-/// A document, to be changed. The code that copies one is large, and is compiled here alone.
-pub(crate) fn edit(document: &mut Arc<OpenApi>) -> &mut OpenApi {
-    Arc::make_mut(document)
+/// The part of a document that describes one set of routes.
+#[derive(Clone)]
+pub(crate) enum Part {
+    Built(Arc<OpenApi>),
+    /// In memory a document is many times as large as its text, and most processes never serve it. A set of routes that
+    /// is complete therefore keeps only its statuses, and a way to build the rest again.
+    Dropped {
+        statuses: Arc<PartStatuses>,
+        rebuild: Arc<dyn Fn() -> Part + Send + Sync>,
+    },
+}
+
+impl Part {
+    /// Frees the document. `rebuild` must return an equal one.
+    pub(crate) fn replace_by(&mut self, rebuild: Arc<dyn Fn() -> Part + Send + Sync>) {
+        *self = Part::Dropped { statuses: self.statuses(), rebuild };
+    }
+
+    fn built(&self) -> Arc<OpenApi> {
+        match self {
+            Part::Built(document) => Arc::clone(document),
+            Part::Dropped { rebuild, .. } => rebuild().built(),
+        }
+    }
+
+    fn statuses(&self) -> Arc<PartStatuses> {
+        let document = match self {
+            Part::Built(document) => document,
+            Part::Dropped { statuses, .. } => return Arc::clone(statuses),
+        };
+
+        let mut all = PartStatuses::new();
+        for (path, item) in &document.paths.paths {
+            let methods = all.entry(path.replace("{*", "{")).or_default();
+            for (method, operation) in by_method(item) {
+                let named = operation.responses.responses.keys();
+                methods.push((method, named.filter_map(|status| status.parse().ok()).collect()));
+            }
+        }
+        Arc::new(all)
+    }
+}
+
+/// Returns a document for changing it. The code that copies one is large, and is compiled here alone.
+pub(crate) fn edit(part: &mut Part) -> &mut OpenApi {
+    match part {
+        Part::Built(document) => Arc::make_mut(document),
+        Part::Dropped { .. } => {
+            *part = Part::Built(part.built());
+            edit(part)
+        }
+    }
 }
 
 /// Adds what another document has.
-pub(crate) fn merge(document: &mut Arc<OpenApi>, other: Arc<OpenApi>) {
-    edit(document).merge(Arc::unwrap_or_clone(other));
+pub(crate) fn merge(document: &mut Part, mut other: Part) {
+    edit(document).merge(std::mem::take(edit(&mut other)));
 }
 
 /// Adds operations with their schemas, and answers the path and the method of each.
 pub(crate) fn add(
-    document: &mut Arc<OpenApi>,
+    document: &mut Part,
     schemas: Vec<(String, RefOr<Schema>)>,
     mut paths: Paths,
     access: Access,
@@ -176,8 +226,8 @@ fn complete(operation: &mut Operation, access: Access) {
 }
 
 /// Makes a whole of the routes' parts. What the first says of the whole holds.
-pub(crate) fn finish(parts: &[Arc<OpenApi>]) -> OpenApi {
-    let mut parts = parts.iter().map(|part| OpenApi::clone(part));
+pub(crate) fn finish(parts: &[Part]) -> OpenApi {
+    let mut parts = parts.iter().map(|part| Arc::unwrap_or_clone(part.built()));
     let mut openapi = parts.next().unwrap_or_default();
     parts.for_each(|part| openapi.merge(part));
     // The router's mark for "the rest of the path" is not OpenAPI's.
@@ -283,13 +333,13 @@ pub fn document_text(openapi: &OpenApi) -> String {
 /// A document that is made when it is first asked for: that takes longer than everything else that a
 /// service does at its start.
 pub(crate) struct LazyDocument {
-    parts: Vec<Arc<OpenApi>>,
+    parts: Vec<Part>,
     text: OnceLock<String>,
 }
 
 impl LazyDocument {
     /// The document of these parts.
-    pub(crate) fn new(parts: Vec<Arc<OpenApi>>) -> LazyDocument {
+    pub(crate) fn new(parts: Vec<Part>) -> LazyDocument {
         LazyDocument { parts, text: OnceLock::new() }
     }
 
@@ -298,33 +348,25 @@ impl LazyDocument {
     }
 }
 
-/// The statuses that a document names for an operation, by router's path and method.
-pub(crate) struct Statuses(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
+/// The statuses that a part names for each operation, by path and method.
+type PartStatuses = BTreeMap<String, Vec<(Method, Vec<StatusCode>)>>;
+
+/// The statuses that a whole document names.
+pub(crate) struct Statuses(Vec<Arc<PartStatuses>>);
 
 impl Statuses {
-    pub(crate) fn of(parts: &[Arc<OpenApi>]) -> Statuses {
-        let mut all: BTreeMap<String, BTreeMap<_, _>> = BTreeMap::new();
-        for (path, item) in parts.iter().flat_map(|part| &part.paths.paths) {
-            let methods = all.entry(path.replace("{*", "{")).or_default();
-            for (method, operation) in by_method(item) {
-                methods.insert(
-                    method.to_string(),
-                    operation.responses.responses.keys().cloned().collect(),
-                );
-            }
-        }
-        Statuses(all)
+    pub(crate) fn of(parts: &[Part]) -> Statuses {
+        Statuses(parts.iter().map(Part::statuses).collect())
     }
 
     /// Whether the operation is there and does not name the status.
     pub(crate) fn lack(&self, method: &str, route: &str, status: StatusCode) -> bool {
         let method = if method == "HEAD" { "GET" } else { method };
-        let methods = match route.contains("{*") {
-            true => self.0.get(&route.replace("{*", "{")),
-            false => self.0.get(route),
-        };
-        let named = methods.and_then(|methods| methods.get(method));
-        named.is_some_and(|named| !named.contains(status.as_str()))
+        let path: Cow<'_, str> =
+            if route.contains("{*") { route.replace("{*", "{").into() } else { route.into() };
+        let mut operations = self.0.iter().filter_map(|part| part.get(&*path)).flatten();
+        let operation = operations.find(|(known, _)| known.as_str() == method);
+        operation.is_some_and(|(_, named)| !named.contains(&status))
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use utoipa::openapi::{InfoBuilder, OpenApi, OpenApiBuilder};
 
 use crate::caller::Access;
-use crate::document;
+use crate::document::{self, Part};
 use crate::link::LinkRoutes;
 use crate::operation::Operation;
 use crate::router::Handler;
@@ -50,13 +50,36 @@ macro_rules! operations {
 ///
 /// This is not a `LazyLock`, because the compiler generates code for everything that a static refers to. The unit tests of
 /// each service would then compile all its handlers.
-pub type SharedRoutes<S> = OnceLock<Routes<S>>;
+pub struct SharedRoutes<S>(OnceLock<Routes<S>>);
+
+impl<S: 'static> Default for SharedRoutes<S> {
+    fn default() -> Self {
+        SharedRoutes::new()
+    }
+}
+
+impl<S: 'static> SharedRoutes<S> {
+    /// Returns a cell without routes.
+    #[must_use]
+    pub const fn new() -> Self {
+        SharedRoutes(OnceLock::new())
+    }
+
+    /// Returns the routes, which the first call makes. `make` runs again when their OpenAPI document is needed.
+    pub fn get_or_init(&self, make: fn() -> Routes<S>) -> &Routes<S> {
+        self.0.get_or_init(|| {
+            let mut routes = make();
+            routes.document.replace_by(Arc::new(move || make().document));
+            routes
+        })
+    }
+}
 
 /// Routes with their document. `S` is the state that their handlers still lack.
 #[derive(Clone)]
 pub struct Routes<S = ()> {
     pub(crate) handlers: Vec<Handler<S>>,
-    pub(crate) document: Arc<OpenApi>,
+    pub(crate) document: Part,
     pub(crate) links: LinkRoutes<S>,
     pub(crate) browsable: bool,
 }
@@ -72,7 +95,7 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     #[must_use]
     pub fn new() -> Self {
         let info = InfoBuilder::new().title("Plinth").version(env!("CARGO_PKG_VERSION")).build();
-        let document = Arc::new(OpenApiBuilder::new().info(info).build());
+        let document = Part::Built(Arc::new(OpenApiBuilder::new().info(info).build()));
         Routes { handlers: Vec::new(), document, links: LinkRoutes::default(), browsable: false }
     }
 
