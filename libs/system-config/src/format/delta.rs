@@ -1,15 +1,18 @@
 //! The difference between two recorded configurations, for receivers that have the earlier one. Pure.
 //!
 //! With 512 shards and long boundaries a configuration has megabytes, while a move changes one team. A delta therefore
-//! carries the lists that grow with the shards as edits, and everything else as it is.
+//! carries the lists that grow with the shards or the users as edits, and everything else as it is.
 
 use std::collections::BTreeMap;
 use std::mem::take;
 
-use plinth_types::{Key, ServiceRef, Tag};
+use plinth_types::{Key, ServiceRef, Tag, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::{Recorded, RetiredTag, ShardMap, Stamp, StorageTeam, SystemConfig, TagOrigin};
+use crate::{
+    Feature, Recorded, RetiredTag, Role, ShardMap, Stamp, StorageTeam, SystemConfig, TagOrigin,
+    User,
+};
 
 /// Turns one configuration into a later one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +30,44 @@ pub struct ConfigDelta {
     merges: Edits<Key>,
     origins: Edits<TagOrigin>,
     retired: Edits<RetiredTag>,
+    /// Without [`Feature::AccountDeltas`], these are a part of `rest`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    accounts: Option<AccountChanges>,
+}
+
+/// The users and roles that differ. A removed one is `None`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct AccountChanges {
+    users: BTreeMap<UserName, Option<User>>,
+    roles: BTreeMap<String, Option<Role>>,
+}
+
+fn changes_between<K: Clone + Ord, V: PartialEq>(
+    old: &BTreeMap<K, V>,
+    new: BTreeMap<K, V>,
+) -> BTreeMap<K, Option<V>> {
+    let removed = old.keys().filter(|key| !new.contains_key(*key));
+    let mut changes: BTreeMap<K, Option<V>> = removed.map(|key| (key.clone(), None)).collect();
+    for (key, value) in new {
+        if old.get(&key) != Some(&value) {
+            changes.insert(key, Some(value));
+        }
+    }
+    changes
+}
+
+fn with_changes<K: Clone + Ord, V: Clone>(
+    old: &BTreeMap<K, V>,
+    changes: BTreeMap<K, Option<V>>,
+) -> BTreeMap<K, V> {
+    let mut new = old.clone();
+    for (key, value) in changes {
+        match value {
+            Some(value) => new.insert(key, value),
+            None => new.remove(&key),
+        };
+    }
+    new
 }
 
 plinth_types::decode_once!(ConfigDelta);
@@ -93,6 +134,11 @@ impl ConfigDelta {
     #[must_use]
     pub fn between(base: &Recorded, next: &Recorded) -> ConfigDelta {
         let mut rest = Box::new(next.config.clone());
+        let accounts = base.config.supports(Feature::AccountDeltas).then(|| AccountChanges {
+            users: changes_between(&base.config.users, take(&mut rest.users)),
+            roles: changes_between(&base.config.roles, take(&mut rest.roles)),
+        });
+
         let (old, new) = (&base.config.sharding, &mut rest.sharding);
         let logs = rest.layout.logs.iter_mut().enumerate();
         let teams = take(&mut rest.layout.storage_teams);
@@ -110,6 +156,7 @@ impl ConfigDelta {
             merges: Edits::between(&old.merges, take(&mut new.merges), Key::clone),
             origins: Edits::between(&old.origins, take(&mut new.origins), |it| it.tag),
             retired: Edits::between(&old.retired, take(&mut new.retired), |it| it.tag),
+            accounts,
             rest,
         }
     }
@@ -133,7 +180,13 @@ impl ConfigDelta {
         if held.stamp() != self.base {
             return None;
         }
+
         let mut config = *self.rest;
+        if let Some(AccountChanges { users, roles }) = self.accounts {
+            config.users = with_changes(&held.config.users, users);
+            config.roles = with_changes(&held.config.roles, roles);
+        }
+
         let (old, new) = (&held.config.sharding, &mut config.sharding);
         new.pinned = self.pinned.apply(&old.pinned)?;
         new.splits = self.splits.apply(&old.splits)?;

@@ -1,6 +1,6 @@
 //! A delta reproduces the later configuration exactly, and does not grow with what is unchanged.
 
-use plinth_system_config::{ConfigDelta, Recorded};
+use plinth_system_config::{ConfigDelta, Feature, Recorded, User};
 use plinth_types::Key;
 use proptest::prelude::*;
 
@@ -52,4 +52,23 @@ fn change_of_one_team_among_500_long_shards_takes_a_few_kilobytes() {
     let (delta, bytes) = sent(&base, &next);
     assert!(bytes < 4_000, "{bytes} bytes");
     assert_eq!(delta.apply(&base), Some(next));
+}
+
+#[test]
+fn only_changed_users_are_sent_once_every_node_understands_that() {
+    let mut base = samples::recorded(2, 5);
+    let name = |number: u32| format!("tenant-{number}").parse().unwrap();
+    base.config.users = (0..1_000).map(|number| (name(number), User::default())).collect();
+
+    let level = Feature::AccountDeltas.level();
+    for (format_level, is_small) in [(level - 1, false), (level, true)] {
+        base.config.format_level = format_level;
+        let mut next = numbered_on(&base);
+        next.config.users.remove(&name(7));
+        next.config.users.insert(name(1_000), User::default());
+
+        let (delta, bytes) = sent(&base, &next);
+        assert_eq!(bytes < 8_000, is_small, "{bytes} bytes at level {format_level}");
+        assert_eq!(delta.apply(&base), Some(next));
+    }
 }

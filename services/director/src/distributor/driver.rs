@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -87,10 +88,23 @@ impl Distributor {
                 NextRound::Soon => REPLICATION_PERIOD_BUSY,
                 NextRound::Later => ctx.service.runtime().until_tick(REPLICATION_PERIOD),
             };
-            tokio::select! {
-                biased;
-                Some(request) = requests.recv() => self.serve(request).await?,
-                () = sleep(pause) => {}
+
+            // Most changes call for a round at once. Those of users affect no copy, and often come by the hundred.
+            let mut next_round = pin!(sleep(pause));
+            loop {
+                let waiting = tokio::select! {
+                    biased;
+                    () = &mut next_round => break,
+                    Some(waiting) = requests.recv() => waiting,
+                };
+                let is_of_users = matches!(
+                    waiting.request.change,
+                    ConfigChange::User(_) | ConfigChange::Accounts(_)
+                );
+                self.serve(waiting).await?;
+                if !is_of_users {
+                    break;
+                }
             }
         }
     }
