@@ -141,7 +141,8 @@ impl Server {
             self.is_cut_off
                 .send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);
             // While the gateway is cut off, a probe is almost always waiting, and notices the cluster's return at once.
-            sleep(if is_cut_off { PROBE_INTERVAL / 10 } else { PROBE_INTERVAL }).await;
+            let usual = self.gateway.context.runtime().until_tick(PROBE_INTERVAL);
+            sleep(if is_cut_off { PROBE_INTERVAL / 10 } else { usual }).await;
         }
     }
 

@@ -17,7 +17,6 @@ mod reports;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -30,7 +29,7 @@ use plinth_service::Failure;
 use plinth_types::{Pid, ServiceRef};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use crate::config::ALIVE_LIMIT;
 use crate::consensus::{Consensus, Route};
@@ -52,6 +51,8 @@ pub(crate) struct Registry {
     consensus: Arc<Consensus>,
     reports: Mutex<Reports>,
     changed: Notify,
+    /// Notified of every report that is stored or withdrawn, even if only its measurements are new.
+    updated: Notify,
     has_seen_director: AtomicBool,
 }
 
@@ -62,6 +63,7 @@ impl Registry {
             consensus,
             reports: Mutex::default(),
             changed: Notify::new(),
+            updated: Notify::new(),
             has_seen_director: AtomicBool::new(false),
         }
     }
@@ -78,13 +80,16 @@ impl Registry {
 
     /// Waits until the unexpired reports differ from `known`.
     pub(crate) async fn until_other_than(&self, known: &[NodeReport]) {
-        const EXPIRY_POLL: Duration = Duration::from_millis(250);
         loop {
-            let changed = self.changed();
-            if self.reports.lock().nodes(Instant::now()).ne(known) {
-                return;
-            }
-            let _ = timeout(EXPIRY_POLL, changed).await;
+            let updated = self.updated.notified();
+            let expiry = {
+                let (reports, now) = (self.reports.lock(), Instant::now());
+                if reports.nodes(now).ne(known) {
+                    return;
+                }
+                reports.next_expiry(now)
+            };
+            let _ = timeout_at(expiry, updated).await;
         }
     }
 
@@ -156,6 +161,7 @@ impl Registry {
                     && self.reports.lock().withdraw(report)
                 {
                     self.changed.notify_waiters();
+                    self.updated.notify_waiters();
                 }
                 return Err(failure);
             }
@@ -169,6 +175,7 @@ impl Registry {
         }
 
         let is_new = self.reports.lock().report(Instant::now(), report.clone());
+        self.updated.notify_waiters();
         if is_new {
             self.changed.notify_waiters();
         }

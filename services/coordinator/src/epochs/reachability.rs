@@ -22,7 +22,7 @@ const PROBE_LIMIT: Duration = Duration::from_secs(3);
 pub(super) async fn until_unreachable(ctx: TermContext<'_>, appointed: &Appointed) {
     let director = Target::from(&appointed.pid);
     loop {
-        sleep(PERIOD).await;
+        sleep(ctx.env.context.runtime().until_tick(PERIOD)).await;
         // A deliberate fault: heartbeats are all that a director must show.
         let is_trusted = ctx.env.context.runtime().fault("coordinator.keeps_unreachable_director");
         let began = Instant::now();

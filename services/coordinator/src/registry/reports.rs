@@ -91,6 +91,12 @@ impl Reports {
         self.reports.retain(|_, (at, _)| now.saturating_duration_since(*at) < EXPIRED_KEPT);
     }
 
+    /// Returns the earliest time after `now` at which a report may expire.
+    pub(super) fn next_expiry(&self, now: Instant) -> Instant {
+        let ends = self.reports.values().map(|(at, _)| *at + REPORT_LIFE);
+        ends.filter(|end| *end > now).min().unwrap_or(now + REPORT_LIFE)
+    }
+
     /// Returns the last reports of the nodes that no longer report.
     pub(crate) fn expired(&self, now: Instant) -> impl Iterator<Item = &NodeReport> {
         self.reports
@@ -293,6 +299,7 @@ mod tests {
         assert!(reports.report(start, report("a", &[1], None)));
         assert!(!reports.report(start + Duration::from_secs(2), report("a", &[1], None)));
         assert!(reports.report(start + Duration::from_secs(2), report("a", &[2], None)));
+        assert_eq!(reports.next_expiry(start + REPORT_LIFE), start + Duration::from_secs(5));
         assert_eq!(reports.nodes(start + Duration::from_millis(4_999)).count(), 1);
         assert_eq!(reports.nodes(start + Duration::from_secs(5)).count(), 0);
 
