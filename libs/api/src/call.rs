@@ -1,5 +1,6 @@
 //! A typed call over HTTP.
 
+use std::any::Any;
 use std::marker::PhantomData;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tower::{Service, ServiceExt as _};
 
 use crate::transport::{Route, Target, TimeLimit, TransportError};
-use crate::{ErrorCode, LinkedAnswer, LinkedCall, Links, Problem};
+use crate::{ErrorCode, LinkedAnswer, LinkedCall, Links, Payload, Problem};
 
 /// The cluster that the request belongs to.
 pub const HEADER_CLUSTER: &str = "plinth-cluster";
@@ -52,28 +53,56 @@ pub struct Endpoint<Req, Resp> {
 /// it.
 struct LinkCodec<Req, Resp> {
     encode: fn(&Req) -> Result<Vec<u8>, String>,
-    decode: fn(&[u8]) -> Result<Resp, String>,
+    /// Clones a request for a service of this process.
+    share: fn(&Req) -> Box<dyn Any + Send>,
+    decode: fn(Payload) -> Result<Resp, String>,
+    /// See [`Endpoint::always_encoded`].
+    is_always_encoded: bool,
     /// See [`Endpoint::one_way_post`].
     is_one_way: bool,
 }
 
-impl<Req: Serialize, Resp: DeserializeOwned> LinkCodec<Req, Resp> {
+impl<Req: Serialize + Clone + Send + 'static, Resp: DeserializeOwned + 'static>
+    LinkCodec<Req, Resp>
+{
     const fn new() -> Self {
         LinkCodec {
             encode: encode_linked,
-            decode: |answer| postcard::from_bytes(answer).map_err(|error| format!("{error:?}")),
+            share: share::<Req>,
+            decode: decode_linked,
+            is_always_encoded: false,
             is_one_way: false,
         }
     }
 }
 
-impl<Req: Serialize> Endpoint<Req, Nothing> {
+impl<Req: Serialize + Clone + Send + 'static> Endpoint<Req, Nothing> {
     /// A POST that gets no response on a link. The call succeeds there once its request is queued, so the request may still be
     /// lost or refused. By HTTP, and within a process, it is an ordinary call.
     #[must_use]
     pub const fn one_way_post(path: &'static str) -> Self {
         let link = LinkCodec { is_one_way: true, ..LinkCodec::new() };
         Endpoint { method: Method::POST, path, link: Some(link), types: PhantomData }
+    }
+}
+
+fn share<T: Clone + Send + 'static>(message: &T) -> Box<dyn Any + Send> {
+    Box::new(message.clone())
+}
+
+/// Returns the request or the response in a payload.
+///
+/// # Errors
+/// The payload has a message of another type.
+pub fn decode_linked<T: DeserializeOwned + 'static>(payload: Payload) -> Result<T, String> {
+    match payload {
+        Payload::Encoded(bytes) => {
+            postcard::from_bytes(&bytes).map_err(|error| format!("{error:?}"))
+        }
+        Payload::Typed(message) => match message.downcast::<T>() {
+            Ok(message) => Ok(*message),
+            Err(_) => Err("the message has another type".to_owned()),
+        },
     }
 }
 
@@ -98,8 +127,8 @@ impl<Req, Resp> Endpoint<Req, Resp> {
     #[must_use]
     pub const fn linked_get(path: &'static str) -> Self
     where
-        Req: Serialize,
-        Resp: DeserializeOwned,
+        Req: Serialize + Clone + Send + 'static,
+        Resp: DeserializeOwned + 'static,
     {
         Endpoint { method: Method::GET, path, link: Some(LinkCodec::new()), types: PhantomData }
     }
@@ -107,10 +136,22 @@ impl<Req, Resp> Endpoint<Req, Resp> {
     #[must_use]
     pub const fn linked_post(path: &'static str) -> Self
     where
-        Req: Serialize,
-        Resp: DeserializeOwned,
+        Req: Serialize + Clone + Send + 'static,
+        Resp: DeserializeOwned + 'static,
     {
         Endpoint { method: Method::POST, path, link: Some(LinkCodec::new()), types: PhantomData }
+    }
+
+    /// Encodes the requests even within a process, so that the service gets its own copies of their keys and values.
+    ///
+    /// Use this if the service keeps them, and callers may pass slices of larger buffers. A key of 30 bytes would otherwise keep
+    /// the whole buffer of a client's connection alive, where no budget counts it.
+    #[must_use]
+    pub const fn always_encoded(mut self) -> Self {
+        if let Some(link) = &mut self.link {
+            link.is_always_encoded = true;
+        }
+        self
     }
 
     /// Whether it can be called on a link.
@@ -330,12 +371,15 @@ where
             |detail: String| CallError::Answer { peer: target.address.clone(), detail };
         let (method, route) = (&endpoint.method, endpoint.path);
         if let Some(codec) = &endpoint.link {
-            let body = (codec.encode)(request).map_err(CallError::Request)?;
+            let body = if !codec.is_always_encoded && self.transport.is_neighbour(target) {
+                Payload::Typed((codec.share)(request))
+            } else {
+                Payload::Encoded((codec.encode)(request).map_err(CallError::Request)?.into())
+            };
             let is_one_way = codec.is_one_way;
-            let call =
-                LinkedCall { target, method, path: route, body: &body, epoch, limit, is_one_way };
+            let call = LinkedCall { target, method, path: route, body, epoch, limit, is_one_way };
             if let Some(answer) = self.on_link(call).await {
-                let body = (codec.decode)(&answer?).map_err(unexpected)?;
+                let body = (codec.decode)(answer?).map_err(unexpected)?;
                 return Ok(Answered { body, served_by: None });
             }
         }
@@ -353,7 +397,7 @@ where
     }
 
     /// Calls on a link; none where there is none.
-    async fn on_link(&self, call: LinkedCall<'_>) -> Option<Result<Bytes, CallError>> {
+    async fn on_link(&self, call: LinkedCall<'_>) -> Option<Result<Payload, CallError>> {
         let peer = &call.target.address;
         Some(match self.transport.linked(call).await? {
             Ok(LinkedAnswer::Done(answer)) => Ok(answer),

@@ -293,10 +293,11 @@ pub const OPEN: Endpoint<Opening, Nothing> = Endpoint::put("/v1/opening");
 /// `PUT /v1/rate`.
 pub const RATE: Endpoint<Rate, RateAnswer> = Endpoint::put("/v1/rate");
 /// `POST /v1/commits`.
-pub const COMMIT: Endpoint<CommitRequest, Committed> = Endpoint::linked_post("/v1/commits");
+pub const COMMIT: Endpoint<CommitRequest, Committed> =
+    Endpoint::linked_post("/v1/commits").always_encoded();
 /// `POST /v1/group_commits`: responds with the last member's version.
 pub const GROUP_COMMIT: Endpoint<GroupCommitRequest, Committed> =
-    Endpoint::linked_post("/v1/group_commits");
+    Endpoint::linked_post("/v1/group_commits").always_encoded();
 /// `POST /v1/commit_waits`: waits until a version is committed.
 pub const AWAIT_COMMIT: Endpoint<CommittedRequest, CommittedVersion> =
     Endpoint::linked_post("/v1/commit_waits");

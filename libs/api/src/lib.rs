@@ -50,10 +50,10 @@ pub mod users;
 pub use call::{
     Answered, CallError, Client, Endpoint, HEADER_CLUSTER, HEADER_EPOCH, HEADER_FROM,
     HEADER_INCARNATION, HEADER_REQUEST_ID, HEADER_SECRET, HEADER_SERVED_BY, HEADER_TRACE,
-    HEADER_VERSION, Nothing, encode_linked,
+    HEADER_VERSION, Nothing, decode_linked, encode_linked,
 };
 pub use epoch_fence::{Acceptance, EpochFence, FenceError};
 pub use error::{ErrorCode, Outcome, Problem, Retry};
 pub use last_change::ChangeTracker;
-pub use link::{LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links};
+pub use link::{LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links, Payload};
 pub use transport::{Route, Target, TimeLimit, TransportError};

@@ -3,6 +3,7 @@
 //! What services say to each other most travels so. Every operation can be called by HTTP and JSON all the same, and
 //! is where the other side takes no links or runs a release with other types.
 
+use std::any::Any;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,8 +21,17 @@ pub const LINK_PROTOCOL: &str = "plinth-link";
 /// every change of a linked operation's types; a test compares them.
 pub const LINK_LEVEL: u32 = 10;
 
+/// A request or a response. A response has the form of its request.
+#[derive(Debug)]
+pub enum Payload {
+    /// The message in postcard.
+    Encoded(Bytes),
+    /// The message itself, which cannot leave its process.
+    Typed(Box<dyn Any + Send>),
+}
+
 /// A call that can travel on a link.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub struct LinkedCall<'a> {
     /// The destination.
     pub target: &'a Target,
@@ -29,8 +39,8 @@ pub struct LinkedCall<'a> {
     pub method: &'a Method,
     /// The operation's path.
     pub path: &'static str,
-    /// The request in postcard.
-    pub body: &'a [u8],
+    /// The request.
+    pub body: Payload,
     /// The sender's epoch, where it acts in one: its trace shows it.
     pub epoch: Option<Epoch>,
     /// How long it may take.
@@ -40,10 +50,10 @@ pub struct LinkedCall<'a> {
 }
 
 /// What a call on a link brought.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum LinkedAnswer {
-    /// The answer in postcard.
-    Done(Bytes),
+    /// The response.
+    Done(Payload),
     /// A [`crate::Problem`] in JSON.
     Refused(Bytes),
     /// The operation is not called on links there: nothing was done.
@@ -52,6 +62,9 @@ pub enum LinkedAnswer {
 
 /// A transport that has links.
 pub trait Links {
+    /// Returns true if the target runs in this process, and therefore takes a [`Payload::Typed`].
+    fn is_neighbour(&self, target: &Target) -> bool;
+
     /// Calls on a link. None where there is none to the target: then the call has not been made.
     fn linked<'a>(
         &'a self,

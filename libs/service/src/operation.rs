@@ -95,7 +95,7 @@ impl<S: Clone + Send + Sync + 'static> Operation<S> {
     ) -> Self
     where
         Req: DeserializeOwned + ToSchema + Send + 'static,
-        Resp: Serialize + ToSchema + 'static,
+        Resp: Serialize + ToSchema + Send + 'static,
     {
         let mut operation = Self::json(endpoint, handler.clone());
         operation.links.add(endpoint, handler);
@@ -109,7 +109,7 @@ impl<S: Clone + Send + Sync + 'static> Operation<S> {
     ) -> Self
     where
         Req: DeserializeOwned + IntoParams + Send + 'static,
-        Resp: Serialize + ToSchema + 'static,
+        Resp: Serialize + ToSchema + Send + 'static,
     {
         let mut operation = Self::query(endpoint, handler.clone());
         operation.links.add(endpoint, handler);

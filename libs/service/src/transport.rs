@@ -12,14 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use plinth_api::{
     ErrorCode, HEADER_CLUSTER, HEADER_EPOCH, HEADER_FROM, HEADER_INCARNATION, HEADER_REQUEST_ID,
-    HEADER_SECRET, LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links, Problem,
-    Route, Target, TimeLimit, TransportError,
+    HEADER_SECRET, LINK_LEVEL, LINK_PATH, LINK_PROTOCOL, LinkedAnswer, LinkedCall, Links, Payload,
+    Problem, Route, Target, TimeLimit, TransportError,
 };
 use plinth_runtime::{Runtime, Scope};
 use plinth_telemetry::ClientCall;
@@ -377,66 +377,95 @@ impl Identity {
     }
 }
 
-/// How a call gets to its service.
-enum Way {
-    /// It runs in this very process.
-    Neighbour(Arc<LinkServer>),
-    Link(Link),
-}
-
 impl Links for Transport {
+    fn is_neighbour(&self, target: &Target) -> bool {
+        self.neighbour(target).is_some()
+    }
+
     fn linked<'a>(
         &'a self,
         call: LinkedCall<'a>,
     ) -> BoxFuture<'a, Option<Result<LinkedAnswer, TransportError>>> {
-        self.call_on_link(call).boxed()
+        match self.neighbour(call.target) {
+            Some(server) => self.call_neighbour(server, call).boxed(),
+            None => self.call_on_link(call).boxed(),
+        }
     }
 }
 
 impl Transport {
+    /// Returns the target if it runs in this process. A service that has restarted has another incarnation.
+    fn neighbour(&self, target: &Target) -> Option<Arc<LinkServer>> {
+        self.runtime.neighbours().find(self.linked_process(target)?.0)
+    }
+
+    /// Returns the target's incarnation, unless the target must be called by HTTP.
+    fn linked_process(&self, target: &Target) -> Option<Incarnation> {
+        target.incarnation.filter(|_| self.identity.uses_links.load(Ordering::Relaxed))
+    }
+
+    async fn call_neighbour(
+        &self,
+        server: Arc<LinkServer>,
+        call: LinkedCall<'_>,
+    ) -> Option<Result<LinkedAnswer, TransportError>> {
+        let (span, traceparent) = self.linked_span(call.target, call.method, call.path, call.epoch);
+        let answer = neighbour::call(server, call, traceparent).await;
+        note_linked(&span, &answer);
+        Some(answer)
+    }
+
     async fn call_on_link(
         &self,
         call: LinkedCall<'_>,
     ) -> Option<Result<LinkedAnswer, TransportError>> {
-        if !self.identity.uses_links.load(Ordering::Relaxed) {
-            return None;
-        }
         let LinkedCall { target, method, path, body, epoch, limit, is_one_way } = call;
-        let Target { address: peer, incarnation } = target;
-        let process = (*incarnation).filter(|_| body.len() <= REQUEST_LIMIT)?;
-        let limit = Limit::new(limit);
-        let route = [method.as_str(), path];
-        let neighbour = self.runtime.neighbours().find::<LinkServer>(process.0);
+        let process = self.linked_process(target)?;
+        let body = match body {
+            Payload::Encoded(body) if body.len() <= REQUEST_LIMIT => body,
+            // A typed request is for a neighbour that has just ended.
+            Payload::Encoded(_) | Payload::Typed(_) => return None,
+        };
+
+        let (peer, limit) = (target.address.as_str(), Limit::new(limit));
         let peer_route = self.routes.current(peer);
         let key = peer_route.key();
         // Rare and large: boxed, it is no part of every call.
         let connect = || self.open_link(&peer_route, process, epoch, limit).boxed();
-        let way = match neighbour {
-            Some(server) => Way::Neighbour(server),
-            None => match timeout_at(limit.deadline, self.links.link(&key, process, connect)).await
-            {
-                Ok(Ok(link)) => Way::Link(link?),
-                Ok(Err(error)) => return Some(Err(error)),
-                Err(_) => return Some(Err(self.still_connecting(peer, "link", limit))),
-            },
+        let link = match timeout_at(limit.deadline, self.links.link(&key, process, connect)).await {
+            Ok(Ok(link)) => link?,
+            Ok(Err(error)) => return Some(Err(error)),
+            Err(_) => return Some(Err(self.still_connecting(peer, "link", limit))),
         };
-        let send = async |traceparent: &str| match way {
-            Way::Neighbour(server) => {
-                neighbour::call(server, peer, route, traceparent, body, limit.deadline).await
-            }
-            Way::Link(link) if is_one_way => link.send(route, traceparent, body),
-            Way::Link(link) => {
-                link.call(route, traceparent, body, limit.deadline, limit.given).await
-            }
+
+        let route = [method.as_str(), path];
+        let (span, traceparent) = self.linked_span(target, method, path, epoch);
+        let answer = if is_one_way {
+            link.send(route, &traceparent, &body)
+        } else {
+            link.call(route, &traceparent, &body, limit.deadline, limit.given).await
         };
-        // What nobody traces costs no span.
+        note_linked(&span, &answer);
+        Some(answer)
+    }
+
+    /// Begins the span of a linked call, and returns it with its `traceparent`. Both are empty unless the caller is sampled.
+    fn linked_span(
+        &self,
+        target: &Target,
+        method: &Method,
+        route: &str,
+        epoch: Option<Epoch>,
+    ) -> (Span, String) {
         if plinth_telemetry::current_traceparent().is_none() {
-            return Some(send("").await);
+            return (Span::none(), String::new());
         }
+
+        let (service, peer) = (self.identity.name.as_str(), target.address.as_str());
         let span = plinth_telemetry::client_span(ClientCall {
             method,
-            route: path,
-            service: &self.identity.name,
+            route,
+            service,
             peer,
             address: peer,
         });
@@ -444,16 +473,17 @@ impl Transport {
             plinth_telemetry::record_epoch(&span, epoch.0);
         }
         let traceparent = plinth_telemetry::traceparent(&span).unwrap_or_default();
-        let answer = send(&traceparent).instrument(span.clone()).await;
-        match &answer {
-            Ok(LinkedAnswer::Done(_)) => {
-                plinth_telemetry::record_status(&span, StatusCode::OK, true);
-            }
-            Ok(LinkedAnswer::Unlinked) => {}
-            Ok(LinkedAnswer::Refused(_)) => plinth_telemetry::record_error(&span, &"refused"),
-            Err(error) => plinth_telemetry::record_error(&span, error),
-        }
-        Some(answer)
+        (span, traceparent)
+    }
+}
+
+fn note_linked(span: &Span, answer: &Result<LinkedAnswer, TransportError>) {
+    match answer {
+        _ if span.is_none() => {}
+        Ok(LinkedAnswer::Done(_)) => plinth_telemetry::record_status(span, StatusCode::OK, true),
+        Ok(LinkedAnswer::Unlinked) => {}
+        Ok(LinkedAnswer::Refused(_)) => plinth_telemetry::record_error(span, &"refused"),
+        Err(error) => plinth_telemetry::record_error(span, error),
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
-use plinth_api::{LinkedAnswer, TransportError};
+use plinth_api::{LinkedAnswer, Payload, TransportError};
 use plinth_types::Incarnation;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::sync::{Notify, OnceCell, oneshot};
@@ -129,7 +129,7 @@ impl Link {
         }
 
         state.outbox.add(|to| Call::put(to, frame::ONE_WAY, route, traceparent, request));
-        Ok(LinkedAnswer::Done(Bytes::new()))
+        Ok(LinkedAnswer::Done(Payload::Encoded(Bytes::new())))
     }
 
     /// Calls, and waits for the answer.
@@ -191,7 +191,7 @@ async fn read(state: &State, mut connection: impl AsyncRead + Unpin) -> io::Erro
                 Err(error) => return io::Error::new(io::ErrorKind::InvalidData, error),
             };
             let answer = match frame.kind {
-                Kind::Done => LinkedAnswer::Done(frame.body),
+                Kind::Done => LinkedAnswer::Done(Payload::Encoded(frame.body)),
                 Kind::Refused => LinkedAnswer::Refused(frame.body),
                 Kind::Unlinked => LinkedAnswer::Unlinked,
                 Kind::Call | Kind::Cancelled => continue,

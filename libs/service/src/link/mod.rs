@@ -7,11 +7,13 @@ mod client;
 mod frame;
 pub(crate) mod neighbour;
 mod outbox;
+mod routes;
 pub(crate) mod server;
 
 use bytes::BytesMut;
 pub(crate) use client::{Link, LinkPool};
-pub(crate) use server::{LinkRoutes, LinkServer};
+pub(crate) use routes::LinkRoutes;
+pub(crate) use server::LinkServer;
 
 /// The largest request that is sent on a link, in bytes. A larger one would hold up all that are behind it.
 pub(crate) const REQUEST_LIMIT: usize = 1 << 20;

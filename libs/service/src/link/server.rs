@@ -7,18 +7,16 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use bytes::{Bytes, BytesMut};
-use futures::future::{AbortHandle, Abortable, BoxFuture};
+use futures::future::{AbortHandle, Abortable};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use http::{Method, StatusCode, header};
+use http::{StatusCode, header};
 use hyper_util::rt::TokioIo;
 use plinth_api::common::MonitorLine;
-use plinth_api::{Endpoint, ErrorCode, LINK_LEVEL, LINK_PROTOCOL, Problem};
+use plinth_api::{ErrorCode, LINK_LEVEL, LINK_PROTOCOL, Payload, Problem};
 use plinth_runtime::{Runtime, Scope};
 use plinth_telemetry::ServerCall;
 use plinth_types::ServiceRef;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -26,96 +24,17 @@ use tracing::Instrument as _;
 
 use super::frame::{self, Call, Frame, Kind};
 use super::outbox::Outbox;
+use super::routes::{LinkRoute, LinkRoutes};
 use super::{REQUEST_LIMIT, make_room};
+use crate::Failure;
 use crate::connections::Connections;
 use crate::pulse::Pulse;
-use crate::request_metrics::{RequestMetrics, SuccessSeries};
-use crate::{Answer, Failure, Json};
+use crate::request_metrics::RequestMetrics;
 
 /// The most calls of a link that are worked on at a time. The rest waits in the connection.
 const CALLS: usize = 4096;
 /// The most bytes of answers that wait for a caller that reads slowly, before no more calls are taken from it.
 const UNSENT: usize = 8 << 20;
-
-type Handling = BoxFuture<'static, Result<Vec<u8>, Failure>>;
-type Handler<S> = Arc<dyn Fn(S, Bytes) -> Handling + Send + Sync>;
-
-/// Operations that can be called on links.
-#[derive(Clone)]
-pub(crate) struct LinkRoutes<S>(BTreeMap<String, LinkRoute<S>>);
-
-struct LinkRoute<S> {
-    method: Method,
-    path: &'static str,
-    handler: Handler<S>,
-    successes: SuccessSeries,
-}
-
-impl<S> LinkRoute<S> {
-    fn new(method: Method, path: &'static str, handler: Handler<S>) -> Self {
-        LinkRoute { method, path, handler, successes: SuccessSeries::default() }
-    }
-}
-
-impl<S> Clone for LinkRoute<S> {
-    fn clone(&self) -> Self {
-        LinkRoute::new(self.method.clone(), self.path, Arc::clone(&self.handler))
-    }
-}
-
-impl<S> Default for LinkRoutes<S> {
-    fn default() -> Self {
-        LinkRoutes(BTreeMap::new())
-    }
-}
-
-impl<S: Clone + Send + Sync + 'static> LinkRoutes<S> {
-    /// Adds an operation.
-    pub(crate) fn add<Req, Resp, F>(
-        &mut self,
-        endpoint: &Endpoint<Req, Resp>,
-        handler: impl Fn(S, Req) -> F + Clone + Send + Sync + 'static,
-    ) where
-        Req: DeserializeOwned + Send + 'static,
-        Resp: Serialize + 'static,
-        F: Future<Output = Answer<Resp>> + Send + 'static,
-    {
-        let (method, path) = (endpoint.method.clone(), endpoint.path);
-        let handler: Handler<S> = Arc::new(move |state, request: Bytes| {
-            let handler = handler.clone();
-            async move {
-                let request = postcard::from_bytes(&request).map_err(|error| {
-                    let detail = format!("the request is not of this operation: {error:?}");
-                    Failure::new(ErrorCode::InvalidRequest, detail)
-                })?;
-                let Json(answer) = handler(state, request).await?;
-                plinth_api::encode_linked(&answer).map_err(|error| {
-                    Failure::new(
-                        ErrorCode::Internal,
-                        format!("cannot encode the response: {error}"),
-                    )
-                })
-            }
-            .boxed()
-        });
-        self.0.insert(format!("{method} {path}"), LinkRoute::new(method, path, handler));
-    }
-
-    /// Adds those of another set.
-    pub(crate) fn merge(&mut self, mut other: LinkRoutes<S>) {
-        self.0.append(&mut other.0);
-    }
-
-    /// Gives the handlers their state.
-    pub(crate) fn with_state(self, state: &S) -> LinkRoutes<()> {
-        let routes = self.0.into_iter().map(|(name, route)| {
-            let (state, inner) = (state.clone(), route.handler);
-            let handler: Handler<()> = Arc::new(move |(), request| inner(state.clone(), request));
-            (name, LinkRoute::new(route.method, route.path, handler))
-        });
-        LinkRoutes(routes.collect())
-    }
-}
 
 /// What links of a service are served by.
 pub(crate) struct LinkServer {
@@ -243,21 +162,22 @@ async fn answer(
     }
 }
 
-fn put_answer(outbox: &Outbox, call: u64, answer: Option<Result<Vec<u8>, Failure>>) {
+fn put_answer(outbox: &Outbox, call: u64, answer: Option<Result<Payload, Failure>>) {
     let (kind, body) = match answer {
-        Some(Ok(answer)) => (Kind::Done, answer),
+        Some(Ok(Payload::Encoded(answer))) => (Kind::Done, answer),
+        Some(Ok(Payload::Typed(_))) => unreachable!("a response has the form of its request"),
         Some(Err(Failure(problem))) => (Kind::Refused, encode(&problem)),
-        None => (Kind::Unlinked, Vec::new()),
+        None => (Kind::Unlinked, Bytes::new()),
     };
-    outbox.add(|to| frame::put(to, kind, call, &[&body]));
+    outbox.add(|to| frame::put(to, kind, call, &[&body[..]]));
 }
 
 /// A problem as it travels.
-pub(super) fn encode(problem: &Problem) -> Vec<u8> {
-    serde_json::to_vec(problem).unwrap_or_default()
+pub(super) fn encode(problem: &Problem) -> Bytes {
+    serde_json::to_vec(problem).unwrap_or_default().into()
 }
 
-async fn read_and_handle(server: &LinkServer, body: Bytes) -> Option<Result<Vec<u8>, Failure>> {
+async fn read_and_handle(server: &LinkServer, body: Bytes) -> Option<Result<Payload, Failure>> {
     let Call { route, traceparent, request } = match Call::read(body) {
         Ok(call) => call,
         Err(error) => {
@@ -265,18 +185,19 @@ async fn read_and_handle(server: &LinkServer, body: Bytes) -> Option<Result<Vec<
         }
     };
     let text = |bytes| std::str::from_utf8(bytes).unwrap_or_default();
-    handle(server, text(&route), text(&traceparent), request).await
+    let (method, path) = text(&route).split_once(' ')?;
+    handle(server, [method, path], text(&traceparent), Payload::Encoded(request)).await
 }
 
 /// Does what a call asks for; none where its operation is not called on links here. `traceparent` is empty where the
 /// caller is not sampled: such a call costs no span.
 pub(super) async fn handle(
     server: &LinkServer,
-    name: &str,
+    route: [&str; 2],
     traceparent: &str,
-    request: Bytes,
-) -> Option<Result<Vec<u8>, Failure>> {
-    let LinkRoute { method, path, handler, successes } = server.routes.0.get(name)?;
+    request: Payload,
+) -> Option<Result<Payload, Failure>> {
+    let LinkRoute { method, path, handler, successes } = server.routes.find(route)?;
     let began = Instant::now();
     let handling = handler((), request);
     let answer = if traceparent.is_empty() {

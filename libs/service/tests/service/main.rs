@@ -11,5 +11,6 @@ mod endings;
 mod fixture;
 mod link;
 mod monitor_stream;
+mod neighbours;
 mod problems;
 mod transport;
