@@ -236,6 +236,8 @@ fn azure(
         "" => endpoint.host_str().and_then(|host| host.split('.').next()).unwrap_or_default(),
         path => path,
     };
+    // Requests to the geo-replica are signed for the account itself, whose name can have no hyphen.
+    let account = account.strip_suffix("-secondary").unwrap_or(account);
     check_name("account", account)?;
 
     let builder = credentials::azure(location)?

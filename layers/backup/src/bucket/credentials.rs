@@ -3,7 +3,9 @@
 //! Without credentials, `object_store` would ask the instance metadata address, so that is an error unless the location asks
 //! for it.
 
-use object_store::aws::AmazonS3Builder;
+use std::str::FromStr;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use plinth_runtime::read_user_text;
@@ -12,14 +14,53 @@ use plinth_system_config::backup::Location;
 const NAMES: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
 const FLAGS: &str = "--credentials-file or --instance-credentials";
 
+/// The settings that select a role at AWS. The builders' `from_env` would also take keys, which outrank the role, and
+/// endpoints, which outrank the location's.
+const ROLE_SETTINGS: [AmazonS3ConfigKey; 9] = [
+    AmazonS3ConfigKey::WebIdentityTokenFile,
+    AmazonS3ConfigKey::RoleArn,
+    AmazonS3ConfigKey::RoleSessionName,
+    AmazonS3ConfigKey::StsEndpoint,
+    AmazonS3ConfigKey::ContainerCredentialsRelativeUri,
+    AmazonS3ConfigKey::ContainerCredentialsFullUri,
+    AmazonS3ConfigKey::ContainerAuthorizationTokenFile,
+    AmazonS3ConfigKey::MetadataEndpoint,
+    AmazonS3ConfigKey::ImdsV1Fallback,
+];
+/// The settings that select an identity at Azure.
+const IDENTITY_SETTINGS: [AzureConfigKey; 8] = [
+    AzureConfigKey::ClientId,
+    AzureConfigKey::ClientSecret,
+    AzureConfigKey::AuthorityId,
+    AzureConfigKey::AuthorityHost,
+    AzureConfigKey::FederatedTokenFile,
+    AzureConfigKey::MsiEndpoint,
+    AzureConfigKey::MsiResourceId,
+    AzureConfigKey::ObjectId,
+];
+
 /// Returns an environment variable unless it is empty, as Compose makes those that are not set.
 pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
+/// Returns those of the `wanted` settings that the environment has, under any of their names that begin with `prefix`.
+fn from_environment<K: FromStr + PartialEq>(prefix: &str, wanted: &[K]) -> Vec<(K, String)> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let settings = names.filter(|name| name.starts_with(prefix)).filter_map(|name| {
+        let key: K = name.to_ascii_lowercase().parse().ok()?;
+        Some((key, variable(&name)?))
+    });
+    settings.filter(|(key, _)| wanted.contains(key)).collect()
+}
+
 pub(super) fn s3(location: &Location) -> Result<AmazonS3Builder, String> {
     if location.instance_credentials {
-        return Ok(AmazonS3Builder::from_env());
+        let mut builder = AmazonS3Builder::new();
+        for (key, value) in from_environment("AWS_", &ROLE_SETTINGS) {
+            builder = builder.with_config(key, value);
+        }
+        return Ok(builder);
     }
     let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
     let (source, [id, secret, token]) = settings(location, &profile, NAMES)?;
@@ -48,7 +89,14 @@ pub(super) fn google(location: &Location) -> Result<GoogleCloudStorageBuilder, S
 
 pub(super) fn azure(location: &Location) -> Result<MicrosoftAzureBuilder, String> {
     if location.instance_credentials {
-        return Ok(MicrosoftAzureBuilder::from_env());
+        let mut builder = MicrosoftAzureBuilder::new();
+        for (key, value) in from_environment("AZURE_", &IDENTITY_SETTINGS) {
+            builder = builder.with_config(key, value);
+        }
+        if let Some(endpoint) = variable("IDENTITY_ENDPOINT") {
+            builder = builder.with_msi_endpoint(endpoint);
+        }
+        return Ok(builder);
     }
     let names = ["AZURE_STORAGE_ACCOUNT_KEY", "AZURE_STORAGE_SAS_TOKEN"];
     let builder = MicrosoftAzureBuilder::new();

@@ -209,6 +209,22 @@ async fn a_listing_tells_a_missing_object_from_a_forbidden_one() {
 }
 
 #[tokio::test]
+async fn s3_refuses_deletions_inside_a_successful_response() {
+    for (code, needs_operator) in [("AccessDenied", true), ("InternalError", false)] {
+        let refused =
+            format!("<Key>pr&amp;d/b</Key><Code>{code}</Code><Message>User: no</Message>");
+        let result = format!(
+            "<DeleteResult><Deleted><Key>pr&amp;d/a</Key></Deleted><Error>{refused}</Error></DeleteResult>"
+        );
+        let (bucket, _requests) = scripted("127.0.0.1", vec![(200, result)]);
+
+        let error = bucket.delete(vec!["a".into(), "b".into()]).await.unwrap_err();
+        assert_eq!(error.needs_operator(), needs_operator, "{error}");
+        assert!(error.to_string().contains(&format!("{code}: User: no")), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn s3_refusals_name_their_remedy() {
     for (response, remedy) in [
         (refusal(403, "SecondLevelDomainForbidden"), "https://{bucket}."),

@@ -1,7 +1,7 @@
 //! Google Cloud Storage and Azure Blob Storage, against a mock of the requests that `object_store` sends.
 //!
 //! The mock follows Google's XML API and Azure's Blob service: conditional uploads, error codes, paged listings and Azure's
-//! batches. Signatures are not checked.
+//! batches, in which each deletion has its own result. Of a signature, only the account is checked.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -32,6 +32,8 @@ struct Mock {
     objects: BTreeMap<String, String>,
     /// The requests that are refused: a part of their first line, and the response.
     refusal: Option<(&'static str, (u16, String))>,
+    /// The status with which Azure refuses each deletion in a batch.
+    deletion_status: Option<&'static str>,
     heads: Vec<String>,
 }
 
@@ -65,6 +67,13 @@ impl Mock {
         let query: BTreeMap<String, String> = url.query_pairs().into_owned().collect();
         let name = object_name(words[1]);
         let is_azure = head.contains("\nx-ms-version: ");
+        if head.contains(": SharedKey ") && !head.contains(": SharedKey account:") {
+            return refusal(403, "AuthenticationFailed");
+        }
+        if head.contains("account-secondary") && words[0] != "GET" {
+            return refusal(403, "InsufficientAccountPermissions");
+        }
+
         let exists = self.objects.contains_key(&name);
         match words[0] {
             "GET" if name.is_empty() => (200, self.list(&query, is_azure)),
@@ -139,9 +148,10 @@ impl Mock {
         for (id, request) in
             body.lines().filter_map(|line| line.strip_prefix("DELETE ")).enumerate()
         {
-            let status = match self.objects.remove(&object_name(request.split(' ').next().unwrap()))
-            {
-                Some(_) => "202 Accepted",
+            let name = object_name(request.split(' ').next().unwrap());
+            let status = match self.deletion_status {
+                Some(status) => status,
+                None if self.objects.remove(&name).is_some() => "202 Accepted",
                 None => "404 The specified blob does not exist.",
             };
             parts.push(format!(
@@ -194,6 +204,86 @@ async fn only_some_of_azures_conflicts_mean_that_the_blob_exists() {
     ] {
         mock.lock().refusal = Some(("PUT", response));
         assert_eq!(bucket.put("a".into(), "1".into()).await.unwrap(), upload);
+    }
+}
+
+#[tokio::test]
+async fn azure_refuses_deletions_inside_a_successful_batch() {
+    let (mock, endpoint) = Mock::start();
+    let bucket = open("az://bucket/prod", &endpoint, AZURE_KEY).unwrap();
+    assert!(bucket.create("a".into(), "1".into()).await.unwrap());
+
+    for (status, needs_operator) in [
+        (
+            "403 This request is not authorized to perform this operation using this permission.",
+            true,
+        ),
+        ("409 This operation is not permitted as the blob is immutable due to a policy.", true),
+        ("412 There is currently a lease on the blob and no lease ID was specified.", true),
+        ("503 The server is busy.", false),
+    ] {
+        mock.lock().deletion_status = Some(status);
+        let error = bucket.delete(vec!["a".into()]).await.unwrap_err();
+        assert_eq!(error.needs_operator(), needs_operator, "{error}");
+    }
+    assert_eq!(names(&*bucket, "", None, 9).await, ["a"]);
+}
+
+#[tokio::test]
+async fn azures_geo_replica_is_read_with_the_account_key() {
+    let (mock, endpoint) = Mock::start();
+    mock.lock().objects.insert("prod/a".to_owned(), "1".to_owned());
+
+    // Azure has the account in the host name, and its emulator in the path.
+    let port = Url::parse(&endpoint).unwrap().port().unwrap();
+    let by_host = format!("http://account-secondary.blob.localhost:{port}");
+    for endpoint in [by_host, format!("{endpoint}-secondary")] {
+        let bucket = open("az://bucket/prod", &endpoint, AZURE_KEY).unwrap();
+        assert_eq!(names(&*bucket, "", None, 9).await, ["a"]);
+        assert_eq!(bucket.get("a".into()).await.unwrap().unwrap(), "1");
+
+        let error = bucket.create("b".into(), "2".into()).await.unwrap_err();
+        assert!(error.needs_operator() && error.to_string().contains("primary"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn errors_keep_the_cause_that_the_server_states() {
+    let (mock, endpoint) = Mock::start();
+    let google = open("gs://bucket/prod", &endpoint, GOOGLE_KEY).unwrap();
+    let azure = open("az://bucket/prod", &endpoint, AZURE_SAS).unwrap();
+    let details = |text: &str| format!("<Code>AccessDenied</Code><Details>{text}</Details>");
+    let authentication = |text: &str| {
+        format!(
+            "<Code>AuthenticationFailed</Code><AuthenticationErrorDetail>{text}</AuthenticationErrorDetail>"
+        )
+    };
+
+    for (bucket, elements, cause) in [
+        (
+            &google,
+            details("Provided scope(s) are not authorized"),
+            "(Provided scope(s) are not authorized)",
+        ),
+        (
+            &azure,
+            authentication(
+                "Signature not valid in the specified time frame: Start [1] - Current [secret]",
+            ),
+            "(Signature not valid in the specified time frame)",
+        ),
+        (
+            &azure,
+            authentication(
+                "The MAC signature 'secret' is wrong. Server used following string to sign: 'GET\nsecret'.",
+            ),
+            "(The MAC signature is wrong)",
+        ),
+    ] {
+        let body = format!("<Error>{elements}<Message>No.\nRequestId:secret</Message></Error>");
+        mock.lock().refusal = Some(("GET", (403, body)));
+        let error = bucket.list_after(String::new(), None, 1).await.unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("secret"), "{error}");
     }
 }
 
@@ -267,6 +357,7 @@ async fn retries_outlast_googles_limit_of_one_change_per_second() {
 }
 
 /// `object_store` takes the metadata addresses from the environment, so this test runs again in a process of its own.
+/// That environment also has keys and endpoints, which must replace neither the role nor the location's endpoint.
 #[tokio::test]
 async fn instance_credentials_are_fetched_once_while_a_bucket_is_open() {
     const NAME: &str =
@@ -308,10 +399,17 @@ async fn instance_credentials_are_fetched_once_while_a_bucket_is_open() {
         (200, token.to_owned())
     });
     let metadata = format!("127.0.0.1:{port}");
+    let ((bucket, endpoint), (other, other_endpoint)) = (Mock::start(), Mock::start());
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", NAME])
         .env_clear()
-        .env("PLINTH_TEST_BUCKET", Mock::start().1)
+        .env("PLINTH_TEST_BUCKET", endpoint)
+        .envs(
+            ["AWS_ENDPOINT_URL_S3", "AZURITE_BLOB_STORAGE_URL"].map(|name| (name, &other_endpoint)),
+        )
+        .env("AZURE_STORAGE_USE_EMULATOR", "true")
+        .envs(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "static")))
+        .envs(["AZURE_STORAGE_ACCOUNT_KEY", "AWS_SESSION_TOKEN"].map(|name| (name, "")))
         .env("AWS_METADATA_ENDPOINT", format!("http://{metadata}"))
         .env("IDENTITY_ENDPOINT", format!("http://{metadata}/identity"))
         .env("GCE_METADATA_HOST", &metadata)
@@ -321,4 +419,5 @@ async fn instance_credentials_are_fetched_once_while_a_bucket_is_open() {
     assert!(output.status.success(), "{output:?}");
     let fetches: Vec<String> = fetches.try_iter().collect();
     assert_eq!(fetches.len(), 3 * 2, "{fetches:?}");
+    assert_eq!((bucket.lock().heads.len(), other.lock().heads.len()), (3 * 2 * 3, 0));
 }
