@@ -44,6 +44,8 @@
 //! | [`reserve_space`] | The file has the size, and its new part reads as zeros. If the file system can reserve space, a full disk fails this call instead of a later write. |
 //! | [`drop_cached_pages`] | Later reads return what is on the disk, and not pages whose sync has failed. Durability depends on this. |
 //! | [`read_cached`] | Never waits for the disk. May always return false, which only makes reads slower. |
+//! | [`supports_cached_reads`] | False if `read_cached` always fails for the file. A wrong result only makes reads slower. |
+//! | [`read_scattered`] | Returns true only if it has filled all buffers. |
 //! | [`read_ahead`] | May do nothing, which only makes reads slower. |
 
 #[cfg(target_os = "linux")]
@@ -55,7 +57,8 @@ pub use linux::{
     anonymous_memory_kib, cpu_quota, die_with_parent, drop_cached_pages, is_signal_ignored,
     machine_memory_bytes, memory_limit_bytes, process_command_line, process_cpu_time,
     process_memory_kib, process_parents, process_start_ticks, process_working_directory,
-    read_ahead, read_cached, reserve_space, running_executable, thread_cpu_waits,
+    read_ahead, read_cached, read_scattered, reserve_space, running_executable,
+    supports_cached_reads, thread_cpu_waits,
 };
 
 #[cfg(not(target_os = "linux"))]

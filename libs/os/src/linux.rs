@@ -12,7 +12,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use rustix::fs::{Advice, FallocateFlags, MemfdFlags, fadvise, fallocate, memfd_create};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use rustix::io::{Errno, ReadWriteFlags, preadv, preadv2};
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{
     Pid, PidfdFlags, Signal, getpid, pidfd_open, pidfd_send_signal, set_child_subreaper,
@@ -367,6 +367,21 @@ pub fn drop_cached_pages(file: &File) -> io::Result<()> {
 pub fn read_cached(file: &File, buffers: &mut [IoSliceMut<'_>], offset: u64) -> bool {
     let length = buffers.iter().map(|buffer| buffer.len()).sum();
     preadv2(file, buffers, offset, ReadWriteFlags::NOWAIT) == Ok(length)
+}
+
+/// Returns false if the file's file system refuses [`read_cached`], as tmpfs does.
+#[must_use]
+pub fn supports_cached_reads(file: &File) -> bool {
+    let mut byte = [0];
+    let buffers = &mut [IoSliceMut::new(&mut byte)];
+    preadv2(file, buffers, 0, ReadWriteFlags::NOWAIT) != Err(Errno::OPNOTSUPP)
+}
+
+/// As [`read_cached`], but waits for the disk.
+#[must_use]
+pub fn read_scattered(file: &File, buffers: &mut [IoSliceMut<'_>], offset: u64) -> bool {
+    let length = buffers.iter().map(|buffer| buffer.len()).sum();
+    preadv(file, buffers, offset) == Ok(length)
 }
 
 /// Begins to read a part of a file into the page cache, so that the disk can work on several parts at once. Errors are

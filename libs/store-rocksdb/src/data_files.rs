@@ -6,11 +6,12 @@ use std::io::{self, ErrorKind, IoSliceMut};
 use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
+use plinth_os::{read_cached, read_scattered, supports_cached_reads};
 use plinth_store::StoreError;
 use plinth_store::data_files::Extent;
 
@@ -28,6 +29,8 @@ pub(crate) struct DataFiles {
     directory: PathBuf,
     /// The maximum number of files that stay open for reading.
     open_limit: usize,
+    /// Whether the file system can read without waiting for the disk. The first read of several extents finds out.
+    has_cached_reads: OnceLock<bool>,
     /// Never held during a call to the file system.
     catalog: Mutex<Catalog>,
 }
@@ -53,7 +56,12 @@ impl DataFiles {
             let metadata = fs::metadata(&path).map_err(|error| files::failed(&path, &error))?;
             catalog.lengths.insert(number, metadata.len());
         }
-        Ok(DataFiles { directory: directory.to_owned(), open_limit, catalog: Mutex::new(catalog) })
+        Ok(DataFiles {
+            directory: directory.to_owned(),
+            open_limit,
+            has_cached_reads: OnceLock::new(),
+            catalog: Mutex::new(catalog),
+        })
     }
 
     fn path(&self, number: u32) -> PathBuf {
@@ -71,7 +79,7 @@ impl DataFiles {
     /// Reads without waiting for the disk.
     pub(crate) fn read_cached(&self, extent: Extent) -> Result<Bytes, StoreError> {
         let file = self.if_open(extent.file).ok_or(StoreError::NotCached)?;
-        read_cached_extent(&file, extent).ok_or(StoreError::NotCached)
+        read_extent(&file, extent, read_cached).ok_or(StoreError::NotCached)
     }
 
     /// Reads several extents without waiting for the disk.
@@ -82,7 +90,7 @@ impl DataFiles {
         let mut found = vec![None; extents.len()];
         for of_file in in_file_order(extents).chunk_by(|a, b| a.extent.file == b.extent.file) {
             let file = self.if_open(of_file[0].extent.file).ok_or(StoreError::NotCached)?;
-            if !runs(of_file).all(|run| read_cached_run(&file, run, &mut found)) {
+            if !runs(of_file).all(|run| read_run(&file, run, &mut found, read_cached)) {
                 return Err(StoreError::NotCached);
             }
         }
@@ -92,19 +100,33 @@ impl DataFiles {
     /// Reads several extents. Blocks, but only after it has requested all that the page cache lacks.
     pub(crate) fn read_all(&self, extents: &[Extent]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let mut found = vec![None; extents.len()];
-        for of_file in in_file_order(extents).chunk_by(|a, b| a.extent.file == b.extent.file) {
+        let wanted = in_file_order(extents);
+        let mut uncached = Vec::new();
+        for of_file in wanted.chunk_by(|a, b| a.extent.file == b.extent.file) {
             let Ok(file) = self.for_reading(of_file[0].extent.file) else { continue };
+            let has_cached_reads =
+                *self.has_cached_reads.get_or_init(|| supports_cached_reads(&file));
+
             for run in runs(of_file) {
+                if has_cached_reads && read_run(&file, run, &mut found, read_cached) {
+                    continue;
+                }
                 let offset = u64::from(run[0].extent.offset);
-                if !read_cached_run(&file, run, &mut found)
-                    && let Some(length) = NonZeroU64::new(run[run.len() - 1].extent.end() - offset)
-                {
+                if let Some(length) = NonZeroU64::new(run[run.len() - 1].extent.end() - offset) {
                     plinth_os::read_ahead(&file, offset, length);
                 }
+                uncached.push(run);
             }
         }
 
-        // These reads also find out why an extent is missing, if that is not the page cache's fault.
+        // A page may use more files than can stay open, so each is looked up again.
+        for run in uncached {
+            if let Ok(file) = self.for_reading(run[0].extent.file) {
+                read_run(&file, run, &mut found, read_scattered);
+            }
+        }
+
+        // These reads find out why an extent is still missing.
         for (bytes, extent) in found.iter_mut().zip(extents) {
             if bytes.is_none() {
                 *bytes = self.read(*extent)?;
@@ -236,19 +258,22 @@ fn runs(of_file: &[Wanted]) -> impl Iterator<Item = &[Wanted]> {
     of_file.chunk_by(is_near).flat_map(|run| run.chunks(RUN_EXTENTS))
 }
 
-fn read_cached_extent(file: &File, extent: Extent) -> Option<Bytes> {
+/// [`read_cached`] or [`read_scattered`].
+type Read = fn(&File, &mut [IoSliceMut<'_>], u64) -> bool;
+
+fn read_extent(file: &File, extent: Extent, read: Read) -> Option<Bytes> {
     let mut bytes = vec![0; extent.length as usize];
     let buffers = &mut [IoSliceMut::new(&mut bytes)];
-    plinth_os::read_cached(file, buffers, extent.offset.into()).then(|| bytes.into())
+    read(file, buffers, extent.offset.into()).then(|| bytes.into())
 }
 
-/// Reads a run from the page cache into `found`, or returns false.
+/// Reads a run into `found`, or returns false.
 ///
 /// Each extent gets its own buffer, so that a caller who keeps one does not keep the memory of the others.
-fn read_cached_run(file: &File, run: &[Wanted], found: &mut [Option<Bytes>]) -> bool {
+fn read_run(file: &File, run: &[Wanted], found: &mut [Option<Bytes>], read: Read) -> bool {
     // After random overwrites most runs have one extent, which is not worth the lists below.
     if let [Wanted { extent, index }] = *run {
-        found[index] = read_cached_extent(file, extent);
+        found[index] = read_extent(file, extent, read);
         return found[index].is_some();
     }
 
@@ -265,7 +290,7 @@ fn read_cached_run(file: &File, run: &[Wanted], found: &mut [Option<Bytes>]) -> 
     }
 
     let mut slices: Vec<_> = buffers.iter_mut().map(|(_, bytes)| IoSliceMut::new(bytes)).collect();
-    if !plinth_os::read_cached(file, &mut slices, start) {
+    if !read(file, &mut slices, start) {
         return false;
     }
     for (index, bytes) in buffers {
