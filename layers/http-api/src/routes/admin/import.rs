@@ -242,21 +242,21 @@ impl Steps<'_> {
                 Err(failure) => self.fence().current().await?.ok_or(failure)?.id().to_owned(),
             },
         };
-        if first.phase() != Phase::Filling {
-            self.fence().settle().await;
-        }
 
         // Raising the version above the current one takes a recovery. That ends the commits in flight, and makes every gateway
         // learn of the fence before its next one. A repeated request does not insist, or slow recoveries would starve it.
-        // The import of a prefix spares the other tenants that pause, and relies on the wait above, as a restore does.
-        let mut revision = request.revision;
+        // The import of a prefix spares the other tenants that pause, and waits for the gateways instead, as a restore does.
+        let mut forced = None;
         if first.fence.is_none() && self.prefix().is_none() {
             let current = self.importer.version().await?;
             if version_floor(current).is_ok() {
-                revision = revision.max(current);
+                forced = Some(request.revision.max(current));
             }
         }
-        self.raise_version(revision).await?;
+        if forced.is_none() && first.phase() != Phase::Filling {
+            self.fence().settle().await;
+        }
+        self.raise_version(forced.unwrap_or(request.revision)).await?;
 
         let position = self.position().await?;
         if has_begun(&position) && position.phase() == Phase::Filling {
