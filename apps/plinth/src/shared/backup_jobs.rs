@@ -17,7 +17,9 @@ use crate::output::{ErrorKind, FAILURE, USAGE, progress_line, redraw, say, size}
 pub(crate) const STATUS: &str = "/v1/backup";
 /// Longer than a gateway's own limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause between requests for a job's status is a tenth of the job's time so far, within these bounds.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// How long a job may fail, or the cluster be unavailable, before the command stops waiting.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -78,7 +80,8 @@ pub(crate) fn unless_cancelled(job: JobStatus) -> Result<JobStatus, Refused> {
 
 /// Shows a job's progress until it has ended.
 pub(crate) fn follow(ask: &AskArgs, id: &str, select: Select) -> Result<JobStatus, Refused> {
-    let mut healthy = Instant::now();
+    let began = Instant::now();
+    let mut healthy = began;
     let result = loop {
         let (trouble, is_final) = match send(ask, STATUS, &Sent::Nothing).and_then(Answer::read) {
             Ok(status) => match select(status).filter(|job| job.id == id) {
@@ -108,7 +111,7 @@ pub(crate) fn follow(ask: &AskArgs, id: &str, select: Select) -> Result<JobStatu
             Some(_) => {}
             None => healthy = Instant::now(),
         }
-        std::thread::park_timeout(POLL_INTERVAL);
+        std::thread::park_timeout((began.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE));
     };
     redraw("");
     result

@@ -9,6 +9,7 @@ use std::convert::Infallible;
 
 use futures::future::BoxFuture;
 use plinth_api::backup::JobError;
+use tokio::sync::Notify;
 
 use super::backup::{Backup, Mode};
 use super::claim::Claim;
@@ -70,7 +71,15 @@ async fn write_timelines(
                 claim.save(|job| job.timeline = Some(timeline)).await.map(|_| id)?
             }
         };
-        let writer = Writer { env, claim, store, job, id };
+        let writer = Writer {
+            env,
+            claim,
+            store,
+            job,
+            id,
+            segment_wanted: Notify::new(),
+            segment_written: Notify::new(),
+        };
         let result = tokio::select! {
             biased;
             result = writer.write_segments() => result,
@@ -103,6 +112,10 @@ struct Writer<'a> {
     /// The job as it was taken, for its settings.
     job: &'a Backup,
     id: String,
+    /// Notified when a snapshot has all its pages, and lacks only the segment that reaches their versions.
+    segment_wanted: Notify,
+    /// Notified after each segment. A snapshot waits for one before its first page and after its last.
+    segment_written: Notify,
 }
 
 impl Writer<'_> {

@@ -17,7 +17,7 @@ use plinth_client::{ClientError, LEASE_CLOCK_KEYS};
 use plinth_system_config::backup::Point;
 use plinth_system_config::encode_stored;
 use plinth_types::{KeyRange, Version};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::Writer;
 use crate::format::{Action, Entry, Object, Segment};
@@ -106,6 +106,7 @@ impl Writer<'_> {
                 let buffer = std::mem::replace(&mut buffer, Buffer::after(intent.to));
                 let end_ms = if is_behind { state.checked.unix_ms } else { mark.unix_ms };
                 self.upload(intent, buffer, now_ms.is_none().then_some(end_ms)).await?;
+                self.segment_written.notify_one();
             } else if !buffer.has_data {
                 let check = |state: &mut TimelineState| {
                     state.checked = mark;
@@ -114,7 +115,8 @@ impl Writer<'_> {
                 if is_awaited { self.save(check).await? } else { self.edit(check).await }
             }
             if !is_behind {
-                sleep(limits.segment_interval / POLLS).await;
+                let _ =
+                    timeout(limits.segment_interval / POLLS, self.segment_wanted.notified()).await;
             }
         }
     }

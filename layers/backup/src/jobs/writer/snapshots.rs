@@ -43,9 +43,14 @@ impl Writer<'_> {
                         self.write_snapshot(snapshot, state.last_snapshot.is_some(), &span).await;
                     result.inspect_err(|error| record_error(&span, error))?;
                 }
-                None => sleep(POLL).await,
+                None => self.until_segment().await,
             }
         }
+    }
+
+    /// Waits for the next segment, but briefly, because the state also changes without one.
+    async fn until_segment(&self) {
+        let _ = timeout(POLL, self.segment_written.notified()).await;
     }
 
     async fn write_snapshot(
@@ -92,8 +97,9 @@ impl Writer<'_> {
         })
         .await?;
         // Once a segment of ours reaches the pages' versions, no copy or rollback of the cluster can share the timeline.
+        self.segment_wanted.notify_one();
         while self.state().await?.to < point.version {
-            sleep(POLL).await;
+            self.until_segment().await;
         }
         let SnapshotState { number, from, runs, rows, bytes, .. } = snapshot;
         let manifest = Manifest { from, point, runs, rows };
