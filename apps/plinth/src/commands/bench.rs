@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use plinth_api::ErrorCode;
 use plinth_client::{Database, Secret};
 use plinth_load::{
     Amount, Import, Keys, Load, LoadError, Mix, Operation, OperationReport, Order, Pace, Protocol,
@@ -100,6 +101,21 @@ const fn writes(args: &BenchArgs) -> bool {
     args.fill || args.fill_only || args.put > 0 || args.transaction > 0 || args.update > 0
 }
 
+/// Returns true if a load that may write would otherwise read only absent keys. Call it after [`check_vacancy`].
+async fn needs_filling(world: &Runtime, load: &Load, args: &BenchArgs) -> bool {
+    let reads = args.get > 0 || args.range > 0 || args.transaction > 0 || args.update > 0;
+    let can_search = matches!(load.protocol, Protocol::Plinth | Protocol::RustClient);
+    if !reads || !writes(args) || !can_search {
+        return false;
+    }
+
+    let is_vacant = !args.overwrite || matches!(has_keys(world, load).await, Ok(false));
+    if is_vacant {
+        note!("plinth: there are no keys to read yet, so {} are written first", load.keys);
+    }
+    is_vacant
+}
+
 /// Refuses a load that would replace keys. They may be a user's, which look no different from those of an earlier run.
 async fn check_vacancy(world: &Runtime, load: &Load) -> Result<(), Refused> {
     let (kind, reason) = match has_keys(world, load).await {
@@ -137,7 +153,7 @@ async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<Ex
         return Ok(failed(refused));
     }
 
-    if args.fill || args.fill_only {
+    if args.fill || args.fill_only || needs_filling(world, &load, args).await {
         match fill(world, &load, args).await {
             Ok(()) if args.fill_only => return Ok(ExitCode::SUCCESS),
             Ok(()) => {}
@@ -150,6 +166,10 @@ async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<Ex
     }
     let report = drive(world, load).await?;
     output::say(&if args.json { serde_json::to_string(&report)? } else { describe(&report) });
+    let absent = ErrorCode::KeyNotFound.as_str();
+    if report.operations.values().any(|operation| operation.errors.contains_key(absent)) {
+        note!("hint: some of the keys that were read do not exist; --fill writes them all first");
+    }
     Ok(if report.succeeded > 0 {
         ExitCode::SUCCESS
     } else {

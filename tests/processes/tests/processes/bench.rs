@@ -29,6 +29,15 @@ fn every_operation_succeeds_by_http_and_through_the_rust_client() -> Outcome {
         command.args(operations.map(|operation| format!("--{operation}=1")));
         anyhow::Ok(command.arg("--secret-file").arg(cluster.directory().join(secret)).output()?)
     };
+
+    // Without --fill, a first run writes its keys by itself.
+    let mut first = Command::new(executable()?);
+    first.args(["bench", "--json", "--keys=200", "--warm-up=0", "--duration=1"]);
+    let first = first.args(["--url", &cluster.ready.gateways[0]]).output()?;
+    let report: Value = serde_json::from_slice(&first.stdout)?;
+    let gets = report["operations"]["get"]["succeeded"].as_u64();
+    ensure!(report["failed"] == 0 && gets > Some(0), "{report}");
+
     for target in ["rust-client", "plinth"] {
         let report: Value = serde_json::from_slice(&bench(target, "secret")?.stdout)?;
         let succeeded = |operation| report["operations"][operation]["succeeded"].as_u64() > Some(0);

@@ -76,7 +76,8 @@ pub struct BenchArgs {
     /// Write even if there may be keys below bench/, such as those of an earlier run
     #[arg(long)]
     pub overwrite: bool,
-    /// Write every key once before anything else, so that reads find them
+    /// Write every key once before anything else, so that reads find them. A load that reads and writes does so by
+    /// itself if Plinth has no keys below bench/
     #[arg(long)]
     pub fill: bool,
     /// Write every key once, report how long that took, and exit
