@@ -92,6 +92,9 @@ struct Cli {
     /// The fixed rate of Kubernetes' requests, per second [default: 1000]
     #[arg(long, env = "BENCH_RATE", value_parser = positive())]
     rate: Option<u64>,
+    /// The release of Kubernetes whose calls are sent
+    #[arg(long, value_enum, env = "BENCH_KUBERNETES", default_value = "1.38")]
+    kubernetes: kubernetes::Release,
     #[command(flatten)]
     large: large::LargeArgs,
 }
@@ -146,6 +149,7 @@ struct Extent {
     /// The fixed rate of Kubernetes' requests, per second.
     mix_rate: u64,
     mix_size: kubernetes::Size,
+    mix_release: kubernetes::Release,
 }
 
 impl Extent {
@@ -160,6 +164,7 @@ impl Extent {
         retention: Duration::from_secs(60),
         mix_rate: 1_000,
         mix_size: kubernetes::Size { nodes: 5_000, pods: 10_000, aging_percent: 0 },
+        mix_release: kubernetes::Release::V1_38,
     };
     const QUICK: Extent = Extent {
         headline_keys: 200_000,
@@ -172,6 +177,7 @@ impl Extent {
         retention: Duration::from_secs(6),
         mix_rate: 200,
         mix_size: kubernetes::Size { nodes: 600, pods: 1_000, aging_percent: 0 },
+        mix_release: kubernetes::Release::V1_38,
     };
 
     /// Returns the preset that the command line selects, with its overrides.
@@ -187,6 +193,7 @@ impl Extent {
             runs: cli.runs.unwrap_or(preset.runs),
             retention: cli.retention.map_or(preset.retention, Duration::from_secs),
             mix_rate: cli.rate.unwrap_or(preset.mix_rate),
+            mix_release: cli.kubernetes,
             ..preset
         }
     }

@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::contents::{Contents, Filler};
-use super::resource::Resource;
+use super::resource::{Release, Resource};
 use super::tally::{Failure, Tally};
 
 #[derive(Clone, Copy)]
@@ -83,12 +83,17 @@ pub(super) struct ApiServers {
 }
 
 impl ApiServers {
-    pub(super) fn new(world: &Runtime, urls: &[String], retention: Duration) -> ApiServers {
+    pub(super) fn new(
+        world: &Runtime,
+        urls: &[String],
+        release: Release,
+        retention: Duration,
+    ) -> ApiServers {
         let tally = Rc::default();
         let filler = Filler::new(world);
         let resource = |name: &str, namespaces, value_bytes| {
             let contents = Contents::new(name, namespaces, value_bytes, &filler);
-            Rc::new(Resource::new(world, urls, contents, &tally))
+            Rc::new(Resource::new(world, urls, release, contents, &tally))
         };
         let quiet = |number| resource(&format!("quiet-{number}"), 1, LEASE_BYTES);
 

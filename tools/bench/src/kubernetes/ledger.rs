@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 pub(super) struct Change {
     pub(super) revision: i64,
     pub(super) id: u64,
-    /// The revision of the replaced value, or 0 for a new object.
+    /// The revision of the replaced value, or 0 for a new object and at a watch without previous values.
     pub(super) previous: i64,
     pub(super) is_deletion: bool,
 }

@@ -43,12 +43,39 @@ impl Link {
         request: &impl Message,
     ) -> Result<Response, Failure> {
         let connection = self.connection().await?;
-        let failure = match timeout(CALL_TIMEOUT, connection.call(method, None, request)).await {
+        self.complete(&connection, connection.call(method, None, request)).await
+    }
+
+    /// Calls a method that streams its responses, and returns them all.
+    pub(super) async fn download<Response: Message>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<Vec<Response>, Failure> {
+        let connection = self.connection().await?;
+        let call = async {
+            let mut responses = connection.download(method, None, request).await?;
+            let mut all: Vec<Response> = Vec::new();
+            while let Some(response) = responses.try_next().await? {
+                all.push(response);
+            }
+            Ok::<_, CallError>(all)
+        };
+        self.complete(&connection, call).await
+    }
+
+    /// Waits for a call on `connection`, within the time limit.
+    async fn complete<T>(
+        &self,
+        connection: &Rc<Connection>,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, Failure> {
+        let failure = match timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) => Failure::Call(error),
             Err(_) => Failure::Timeout,
         };
-        self.failed(&connection, &failure).await;
+        self.failed(connection, &failure).await;
         Err(failure)
     }
 

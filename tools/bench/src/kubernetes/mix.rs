@@ -56,7 +56,8 @@ impl Mix {
         size: Size,
         retention: Duration,
     ) -> anyhow::Result<Mix> {
-        let servers = Rc::new(ApiServers::new(&bench.world, urls, retention));
+        let release = bench.extent.mix_release;
+        let servers = Rc::new(ApiServers::new(&bench.world, urls, release, retention));
         fill(&servers, &servers.pods, size.pods, size.aging_percent).await?;
         fill(&servers, &servers.nodes, size.nodes, 0).await?;
         fill(&servers, &servers.leases, size.nodes, 0).await?;

@@ -1,7 +1,7 @@
 //! The sustained load of Kubernetes' API servers, which the large trial uses too.
 //!
 //! [`api_servers`] defines the requests, and [`mix`] paces them. This module compares the systems: each gets the mix at saturation
-//! and at a fixed rate, alone and beside full lists. All tasks of the mix run on one thread, in a `LocalSet`.
+//! and at a fixed rate, alone and beside full lists, and at a low rate. All tasks of the mix run on one thread, in a `LocalSet`.
 
 mod api_servers;
 mod contents;
@@ -23,6 +23,7 @@ use tokio::time::sleep;
 pub(crate) use self::api_servers::POD_BYTES;
 pub(crate) use self::mix::{Mix, Size};
 use self::report::{Measurement, Run};
+pub(crate) use self::resource::Release;
 pub(crate) use self::tally::Window;
 use crate::Bench;
 use crate::contender::{Contender, status};
@@ -35,6 +36,8 @@ const HISTORY_BYTES: u64 = 1 << 40;
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A system that completes less than this part of a fixed rate has not kept up.
 const MIN_SHARE_OF_RATE: f64 = 0.9;
+/// The requests per second of an everyday cluster. They rarely overlap, so none shares its costs with another.
+const LOW_RATE: f64 = 200.0;
 
 /// Measures new clusters in turn, and returns each system's runs.
 pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
@@ -53,7 +56,7 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
 
     let extent = bench.extent;
     println!(
-        "## Kubernetes\n\nMedians of {} runs, with history for {} s. The fixed rate is {} requests/s.\n\n{}",
+        "## Kubernetes\n\nMedians of {} runs, with history for {} s. The fixed rate is {} requests/s, and the low rate {LOW_RATE}.\n\n{}",
         extent.runs,
         extent.retention.as_secs(),
         extent.mix_rate,
@@ -63,6 +66,8 @@ pub(crate) async fn run(bench: &Bench) -> anyhow::Result<Value> {
     let mut results = json!({
         "retention_seconds": extent.retention.as_secs(),
         "fixed_rate": extent.mix_rate,
+        "low_rate": LOW_RATE,
+        "release": extent.mix_release,
         "clients": mix::CLIENTS,
         "nodes": extent.mix_size.nodes,
         "pods": extent.mix_size.pods,
@@ -85,7 +90,8 @@ async fn measure(bench: &Bench, system: &mut System) -> anyhow::Result<Run> {
     let [saturated, saturated_with_lists] = session.measure(Pace::Closed).await?;
     let [fixed, fixed_with_lists] =
         session.measure(Pace::Open(bench.extent.mix_rate as f64)).await?;
-    Ok(Run { saturated, saturated_with_lists, fixed, fixed_with_lists })
+    let low = session.measure_alone(Pace::Open(LOW_RATE)).await?;
+    Ok(Run { saturated, saturated_with_lists, fixed, fixed_with_lists, low })
 }
 
 /// The mix on one running system.
@@ -100,6 +106,14 @@ struct Session {
 impl Session {
     /// Returns the figures of one pace, alone and beside lists.
     async fn measure(&self, pace: Pace) -> anyhow::Result<[Measurement; 2]> {
+        let alone = self.measure_alone(pace).await?;
+        let mut beside_lists = self.window(pace, self.mix.beside_lists(self.watch_lag())).await?;
+        beside_lists.is_valid &= beside_lists.window.list_ms.is_some();
+        Ok([alone, beside_lists])
+    }
+
+    /// Warms the system up at a pace, and returns its figures without lists.
+    async fn measure_alone(&self, pace: Pace) -> anyhow::Result<Measurement> {
         // Afterwards, the history that expires was written at this pace. Plinth's can expire an eighth late.
         let warm_up = async {
             sleep(self.retention * 5 / 4).await;
@@ -110,10 +124,7 @@ impl Session {
         ensure!(window.wrong.is_empty(), "the warm-up had wrong results: {:?}", window.wrong);
         expiry?;
 
-        let alone = self.window(pace, self.watch_lag()).await?;
-        let mut beside_lists = self.window(pace, self.mix.beside_lists(self.watch_lag())).await?;
-        beside_lists.is_valid &= beside_lists.window.list_ms.is_some();
-        Ok([alone, beside_lists])
+        self.window(pace, self.watch_lag()).await
     }
 
     async fn window(

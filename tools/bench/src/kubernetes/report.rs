@@ -23,16 +23,18 @@ pub(super) struct Run {
     pub(super) saturated_with_lists: Measurement,
     pub(super) fixed: Measurement,
     pub(super) fixed_with_lists: Measurement,
+    pub(super) low: Measurement,
 }
 
 type Load = (&'static str, fn(&Run) -> &Measurement);
 type Figure = (&'static str, fn(&Window) -> Option<f64>);
 
-const LOADS: [Load; 4] = [
+const LOADS: [Load; 5] = [
     ("saturated", |run| &run.saturated),
     ("saturated, beside lists", |run| &run.saturated_with_lists),
     ("fixed rate", |run| &run.fixed),
     ("fixed rate, beside lists", |run| &run.fixed_with_lists),
+    ("low rate", |run| &run.low),
 ];
 
 const FIGURES: [Figure; 7] = [

@@ -6,11 +6,14 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use clap::ValueEnum;
 use plinth_etcd::{
-    Compare, CompareTarget, DeleteRangeRequest, Operand, PutRequest, RangeRequest, RangeResponse,
-    Request, RequestOp, TxnRequest, TxnResponse,
+    Code, Compare, CompareTarget, DeleteRangeRequest, KeyValue, Operand, PutRequest, RangeRequest,
+    RangeResponse, RangeStreamResponse, Request, RequestOp, TxnRequest, TxnResponse,
 };
+use plinth_grpc::CallError;
 use plinth_runtime::Runtime;
+use serde::Serialize;
 use tokio::time::Instant;
 
 use super::contents::Contents;
@@ -21,6 +24,20 @@ use super::watch::Watch;
 
 /// The default page of `kubectl` and of Go's client.
 const PAGE: i64 = 500;
+
+/// A release of Kubernetes, whose API server has its default features.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, ValueEnum)]
+pub(crate) enum Release {
+    /// Gets read the object, a failed write reads it too, and events have the previous value
+    #[serde(rename = "1.34")]
+    #[value(name = "1.34")]
+    V1_34,
+    /// The cache serves all of these, and lists use RangeStream where it exists
+    #[default]
+    #[serde(rename = "1.38")]
+    #[value(name = "1.38")]
+    V1_38,
+}
 
 #[derive(Clone, Copy)]
 struct Object {
@@ -38,6 +55,9 @@ enum Write {
 /// Methods take the index of the API server that makes the call.
 pub(super) struct Resource {
     world: Runtime,
+    release: Release,
+    /// False once the server has refused RangeStream, or if the release does not use it.
+    streams: Cell<bool>,
     contents: Contents,
     tally: Rc<RefCell<Tally>>,
     /// Each API server's connection for this resource.
@@ -54,11 +74,14 @@ impl Resource {
     pub(super) fn new(
         world: &Runtime,
         urls: &[String],
+        release: Release,
         contents: Contents,
         tally: &Rc<RefCell<Tally>>,
     ) -> Resource {
         Resource {
             world: world.clone(),
+            release,
+            streams: Cell::new(release == Release::V1_38),
             contents,
             tally: Rc::clone(tally),
             links: (0..urls.len()).map(|node| Link::new(world, urls, node)).collect(),
@@ -70,7 +93,7 @@ impl Resource {
 
     /// Adds the next API server's watch of the changes after a revision, and returns the task that follows it.
     pub(super) fn watch(self: Rc<Self>, after: i64) -> impl Future<Output = ()> {
-        let watch = Rc::new(Watch::default());
+        let watch = Rc::new(Watch::new(self.release == Release::V1_34));
         let server = self.watches.borrow().len();
         self.watches.borrow_mut().push(Rc::clone(&watch));
         async move { watch.follow(after, &self.links[server], &self.contents, &self.tally).await }
@@ -113,12 +136,26 @@ impl Resource {
 
     pub(super) async fn get(&self, server: usize) -> Result<(), Failure> {
         let object = self.take()?;
+        let outcome = match self.release {
+            Release::V1_34 => self.get_from_store(server, object).await,
+            Release::V1_38 => self.get_from_cache(server, object).await,
+        };
+        self.idle.borrow_mut().push(object);
+        outcome
+    }
+
+    /// Waits until the cache is current. It then has the object's last write, unless the audit finds that event missing.
+    async fn get_from_cache(&self, server: usize, object: Object) -> Result<(), Failure> {
+        if self.refresh_cache(server).await? < object.revision {
+            return Err(Failure::Wrong("a revision that misses the last write"));
+        }
+        Ok(())
+    }
+
+    async fn get_from_store(&self, server: usize, object: Object) -> Result<(), Failure> {
         let key = self.contents.key(object.id);
         let request = RangeRequest { key, limit: 1, ..RangeRequest::default() };
-        let response = self.range(server, &request).await;
-        self.idle.borrow_mut().push(object);
-
-        let rows = response?.kvs;
+        let rows = self.range(server, &request).await?.kvs;
         if rows.first().map_or(0, |row| row.mod_revision) != object.revision {
             return Err(Failure::Wrong("a get that misses the last write"));
         }
@@ -132,15 +169,21 @@ impl Resource {
 
     /// Makes the calls of a consistent list that the API server serves from its cache.
     pub(super) async fn list_from_cache(&self, server: usize) -> Result<(), Failure> {
+        self.refresh_cache(server).await.map(drop)
+    }
+
+    /// Returns the current revision, once the API server's cache has reached it.
+    async fn refresh_cache(&self, server: usize) -> Result<i64, Failure> {
         let revision = self.current_revision(server).await?;
         let watch = Rc::clone(&self.watches.borrow()[server]);
-        watch.wait_for(revision).await
+        watch.wait_for(revision).await?;
+        Ok(revision)
     }
 
     /// Reads all objects in pages, at the revision of the first page.
     pub(super) async fn list(&self, server: usize) -> Result<(), Failure> {
         let mut request = RangeRequest { limit: PAGE, ..self.contents.all() };
-        let mut page = self.range(server, &request).await?;
+        let mut page = self.page(server, &request).await?;
         request.revision = page.header.take().unwrap_or_default().revision;
 
         let mut remaining = page.count;
@@ -156,13 +199,29 @@ impl Resource {
             if !page.more {
                 break;
             }
-            page = self.range(server, &request).await?;
+            page = self.page(server, &request).await?;
         }
 
         if remaining != 0 {
             return Err(Failure::Wrong("a list that differs from its count"));
         }
         Ok(())
+    }
+
+    /// Reads one page of a list, as a stream unless the server lacks that call.
+    async fn page(&self, server: usize, request: &RangeRequest) -> Result<RangeResponse, Failure> {
+        if self.streams.get() {
+            match self.links[server].download("/etcdserverpb.KV/RangeStream", request).await {
+                Ok(parts) => return Ok(join_parts(parts)),
+                Err(Failure::Call(CallError::Status { code, .. }))
+                    if code == Code::Unimplemented as u32 =>
+                {
+                    self.streams.set(false);
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        self.range(server, request).await
     }
 
     pub(super) async fn count(&self, server: usize) -> Result<i64, Failure> {
@@ -212,7 +271,8 @@ impl Resource {
             }
         };
 
-        // After a conflict, the API server needs the current object, unless it wanted to create one.
+        // After a conflict, the API server needs the current object, unless it wanted to create one or can wait for its cache.
+        let gets_on_failure = object.revision != 0 && self.release == Release::V1_34;
         let only = |request| vec![RequestOp { request: Some(request) }];
         let get = Request::Range(RangeRequest { key: key.clone(), ..RangeRequest::default() });
         let request = TxnRequest {
@@ -223,7 +283,7 @@ impl Resource {
                 ..Compare::default()
             }],
             success: only(operation),
-            failure: if object.revision == 0 { Vec::new() } else { only(get) },
+            failure: if gets_on_failure { only(get) } else { Vec::new() },
         };
 
         let response = self.links[server].call("/etcdserverpb.KV/Txn", &request).await;
@@ -240,7 +300,7 @@ impl Resource {
         if !is_deletion || object.revision > 0 {
             let change = Change { revision, id: object.id, previous: object.revision, is_deletion };
             for watch in self.watches.borrow().iter() {
-                watch.ledger.borrow_mut().acknowledged(change);
+                watch.acknowledged(change);
             }
         }
         Ok(Object { revision, ..object })
@@ -259,4 +319,15 @@ impl Resource {
         let index = (self.world.random_u64() as usize).checked_rem(idle.len());
         Ok(idle.swap_remove(index.ok_or(Failure::NoObject)?))
     }
+}
+
+/// Returns the response that the messages of a RangeStream add up to. Only the last has any fields besides keys.
+fn join_parts(parts: Vec<RangeStreamResponse>) -> RangeResponse {
+    let mut kvs: Vec<KeyValue> = Vec::new();
+    let mut last = RangeResponse::default();
+    for part in parts {
+        last = part.range_response.unwrap_or_default();
+        kvs.append(&mut last.kvs);
+    }
+    RangeResponse { kvs, ..last }
 }

@@ -24,6 +24,8 @@ const RESUME_DELAY: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Watch {
     pub(super) ledger: RefCell<Ledger>,
+    /// True if events are to have the previous value.
+    has_previous: bool,
     /// The revision up to which all events have arrived.
     reached: Sender<i64>,
     /// The highest revision for which a list has waited.
@@ -31,6 +33,16 @@ pub(super) struct Watch {
 }
 
 impl Watch {
+    pub(super) fn new(has_previous: bool) -> Watch {
+        Watch { has_previous, ..Watch::default() }
+    }
+
+    /// Notes a write, whose event must arrive.
+    pub(super) fn acknowledged(&self, change: Change) {
+        let previous = if self.has_previous { change.previous } else { 0 };
+        self.ledger.borrow_mut().acknowledged(Change { previous, ..change });
+    }
+
     /// Follows the changes after a revision, and resumes after any failure.
     pub(super) async fn follow(
         &self,
@@ -54,7 +66,7 @@ impl Watch {
         }
     }
 
-    /// Waits until the watch has reached a revision, as a consistent list from the cache does.
+    /// Waits until the watch has reached a revision, as a consistent read from the cache does.
     pub(super) async fn wait_for(&self, revision: i64) -> Result<(), Failure> {
         self.wanted.send_modify(|wanted| *wanted = revision.max(*wanted));
         let mut reached = self.reached.subscribe();
@@ -74,7 +86,7 @@ impl Watch {
             range_end: all.range_end,
             start_revision: self.reached() + 1,
             progress_notify: true,
-            prev_kv: true,
+            prev_kv: self.has_previous,
             ..WatchCreateRequest::default()
         });
         let request = WatchRequest { request: Some(create) };

@@ -40,6 +40,7 @@ pub(super) struct Figures {
     pods: u64,
     pod_bytes: usize,
     fixed_rate: u64,
+    release: crate::kubernetes::Release,
     memory_mib: u64,
     /// The planned time of the undisturbed mix on the large cluster.
     seconds: u64,
@@ -114,6 +115,7 @@ impl Trial<'_> {
             pods: self.args.large_pods,
             pod_bytes: POD_BYTES,
             fixed_rate: extent.mix_rate,
+            release: extent.mix_release,
             seconds: self.args.large_seconds,
             ..Figures::default()
         };

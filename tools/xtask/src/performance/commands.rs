@@ -18,8 +18,8 @@ pub(super) fn render(results: &Results) -> String {
     let settings = &headline.run.settings;
     let rates = format!("BENCH_KEYS={} BENCH_SECONDS={}", settings.keys, settings.seconds);
     let mix = format!(
-        "BENCH_RETENTION={} BENCH_RATE={}",
-        kubernetes.retention_seconds, kubernetes.fixed_rate
+        "BENCH_KUBERNETES={} BENCH_RETENTION={} BENCH_RATE={}",
+        kubernetes.release, kubernetes.retention_seconds, kubernetes.fixed_rate
     );
     let lines = [
         part("kubernetes", &kubernetes.run, &mix),
@@ -42,9 +42,9 @@ fn part(name: &str, run: &Run, variables: &str) -> String {
 }
 
 fn large(system: &str, half: &Large) -> String {
-    let Large { pods, fixed_rate, seconds, memory_mib, .. } = half;
+    let Large { pods, fixed_rate, release, seconds, memory_mib, .. } = half;
     format!(
         "BENCH_SYSTEMS={system} BENCH_LARGE_PODS={pods} BENCH_RATE={fixed_rate} BENCH_LARGE_SECONDS={seconds} \
-         make test-large PHASES=kubernetes MEMORY_MIB={memory_mib}"
+         BENCH_KUBERNETES={release} make test-large PHASES=kubernetes MEMORY_MIB={memory_mib}"
     )
 }

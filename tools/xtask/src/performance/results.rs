@@ -240,12 +240,20 @@ pub(super) struct Throughput {
 pub(super) struct Kubernetes {
     pub(super) retention_seconds: u32,
     pub(super) fixed_rate: u32,
+    /// The release of Kubernetes whose calls were sent.
+    #[serde(default = "first_release")]
+    pub(super) release: String,
     /// The requests in flight at saturation.
     pub(super) clients: u32,
     pub(super) nodes: u32,
     pub(super) pods: u32,
     #[serde(flatten)]
     pub(super) systems: Systems<Paces>,
+}
+
+/// Returns the release of Kubernetes in results that name none.
+fn first_release() -> String {
+    "1.34".to_owned()
 }
 
 impl Kubernetes {
@@ -299,6 +307,8 @@ pub(super) struct Large {
     pub(super) pods: u32,
     pub(super) pod_bytes: u32,
     pub(super) fixed_rate: u32,
+    #[serde(default = "first_release")]
+    pub(super) release: String,
     pub(super) memory_mib: u32,
     /// The planned time of the undisturbed load on the large cluster.
     pub(super) seconds: u32,
