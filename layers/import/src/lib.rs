@@ -52,6 +52,7 @@
 //! | key below `\xff/` | value |
 //! |---|---|
 //! | `etcd/import` | the row |
+//! | `etcd/import/batch` | none: batches clear it, so that the import's other steps conflict with them |
 //! | `etcd/import/lease/` | marks the leases that the import of a prefix has granted |
 //! | `etcd/compacted` | the oldest usable revision, which the end of a whole import raises |
 //! | `backup/changed/etcd` | the summary of etcd's last changes |
@@ -64,7 +65,8 @@
 //!
 //! 1. The route admits a caller who may write all keys, and calls [`Imports::importer`].
 //! 2. [`Importer::write`] reads the row, and refuses the batch unless the row names this import.
-//! 3. One commit stores the keys and leases. It conflicts if the row has changed since the read.
+//! 3. One commit stores the keys and leases. It conflicts if the row has changed since the read. Batches that have only
+//!    keys of a whole etcd do not write the row, so they do not conflict with each other.
 
 pub mod accounts;
 mod refusals;
@@ -96,6 +98,8 @@ use self::row::{ImportRow, delete_command, imported_keys};
 use self::tenant::{CONCURRENT_REVOCATIONS, Marks};
 
 const ID_LIMIT: usize = 64;
+/// Takes the row's place among the writes of a batch that leaves the row as it is.
+const BATCH_KEY: Key = Key::from_static(b"\xff/etcd/import/batch");
 const VERSION_POLL: Duration = Duration::from_millis(50);
 /// How long a status call waits for the state, whose shard may be unavailable.
 const STATE_PATIENCE: Duration = Duration::from_secs(1);
@@ -553,6 +557,13 @@ impl Importer<'_> {
             add_key(&mut commit, key, &state)?;
         }
 
+        if leases.is_empty() && state.prefix.is_none() {
+            commit.reads.push(KeyRange::single(&ImportRow::key()));
+            commit.mutations.push(Mutation::Clear { key: BATCH_KEY });
+            let committed = self.database.commit_rows(version, commit, self.scoped.deadline());
+            return committed.await.map_err(failed);
+        }
+
         // etcd's leases have no owner, so whoever held one can go on renewing it.
         let ids: Vec<LeaseId> =
             leases.iter().map(|lease| stored_lease_id(None, lease.id)).collect();
@@ -635,7 +646,7 @@ impl Importer<'_> {
         state.filter(|state| state.id == self.id).ok_or_else(|| refused(gone))
     }
 
-    /// Commits together with the state, which must have been read at `version`.
+    /// Commits together with the state, which must have been read at `version`. Conflicts with every batch since.
     async fn commit(
         &self,
         version: Version,
@@ -647,7 +658,7 @@ impl Importer<'_> {
         }
 
         let key = ImportRow::key();
-        commit.reads.push(KeyRange::single(&key));
+        commit.reads.extend([KeyRange::single(&key), KeyRange::single(&BATCH_KEY)]);
         let value = Value::from(serde_json::json!(state).to_string().into_bytes());
         commit.mutations.push(Mutation::Set { key, value });
         self.database.commit_rows(version, commit, self.scoped.deadline()).await.map_err(failed)

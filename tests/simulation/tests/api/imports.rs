@@ -389,3 +389,20 @@ async fn clear(bed: &Testbed) -> anyhow::Result<()> {
     bed.database().write(vec![Mutation::ClearRange(KeyRange::user_keys())], 10 * SECOND).await?;
     Ok(())
 }
+
+#[test]
+fn concurrent_batches_of_keys_do_not_conflict() -> Result<(), String> {
+    simulate_on(&Shape::default(), 1, None, async |bed| {
+        let (admin, steps) = (&bed.service, requests("first"));
+        assert!(run(admin, &steps[..1]).await);
+
+        let batches = steps[1..=BATCHES].iter().map(|batch| admin.send(batch));
+        for reply in futures::future::join_all(batches).await {
+            assert_eq!(reply.status, 200, "{reply:?}");
+        }
+
+        assert!(run(admin, &steps[BATCHES + 1..]).await);
+        assert_eq!(served(&bed.anonymous).await, Some(all_keys("first")));
+        Ok(())
+    })
+}

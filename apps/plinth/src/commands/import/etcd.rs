@@ -16,6 +16,8 @@ mod source;
 mod users;
 mod versions;
 
+use std::collections::VecDeque;
+
 use plinth_api::ErrorCode;
 use plinth_api::import::{
     AccountsOutcome, BATCH_LIMIT, BeginImport, EtcdChanges, FinishImport, ImportBatch, ImportStep,
@@ -37,6 +39,7 @@ use self::live::LiveEtcd;
 use self::snapshot::SnapshotFile;
 use self::source::{Source, SourceLease};
 use super::flags::ImportArgs;
+use super::pipeline::{BATCHES_IN_FLIGHT, join};
 use crate::connection::confirm::confirm;
 use crate::connection::request::{GatewayPool, Refused, Sent};
 use crate::output::progress::{Progress, Totals, counted};
@@ -398,20 +401,7 @@ fn copy(
     target: &Target<'_>,
     changes: Option<EtcdChanges>,
 ) -> Result<Outcome, Refused> {
-    let mut progress = Progress::new(true);
-    let (mut keys, mut bytes, mut totals) = (Vec::new(), 0, Totals::default());
-    source.keys(&mut |(pair, percent)| {
-        count(&mut totals, &pair);
-        bytes += pair.key.len() + pair.value.len();
-        keys.push(imported_key(pair));
-        if keys.len() == BATCH_LIMIT || bytes >= BATCH_BYTES {
-            target.write(std::mem::take(&mut keys), Vec::new())?;
-            bytes = 0;
-            progress.show(Some(percent), || format!("imported {totals}"));
-        }
-        Ok(())
-    })?;
-    target.write(keys, Vec::new())?;
+    copy_keys(source, target)?;
 
     // This may take long, so it precedes the leases, whose time runs from their commit on.
     let is_outdated = source.has_changed()?;
@@ -429,6 +419,39 @@ fn copy(
     // The margin of the first floor covers what etcd has written since, so this seldom needs another recovery.
     let latest = version(source.latest_revision()?);
     Ok(Outcome { version: target.finish(latest, changes)?, is_outdated })
+}
+
+/// Sends the keys in concurrent batches. Their order does not matter, because each key occurs once.
+fn copy_keys(source: &mut dyn Source, target: &Target<'_>) -> Result<(), Refused> {
+    // A tenant's batches conflict with each other, and must leave time for the other tenants' commits.
+    let limit = if target.tenant.is_some() { 1 } else { BATCHES_IN_FLIGHT };
+    let mut progress = Progress::new(true);
+    let (mut keys, mut bytes, mut totals) = (Vec::new(), 0, Totals::default());
+
+    std::thread::scope(|scope| {
+        let mut in_flight = VecDeque::new();
+        source.keys(&mut |(pair, percent)| {
+            count(&mut totals, &pair);
+            bytes += pair.key.len() + pair.value.len();
+            keys.push(imported_key(pair));
+            if keys.len() < BATCH_LIMIT && bytes < BATCH_BYTES {
+                return Ok(());
+            }
+
+            let batch = std::mem::take(&mut keys);
+            bytes = 0;
+            if in_flight.len() >= limit
+                && let Some(oldest) = in_flight.pop_front()
+            {
+                join::<Result<(), Refused>>(oldest)?;
+            }
+            in_flight.push_back(scope.spawn(move || target.write(batch, Vec::new())));
+            progress.show(Some(percent), || format!("imported {totals}"));
+            Ok(())
+        })?;
+        in_flight.into_iter().try_for_each(join)
+    })?;
+    target.write(keys, Vec::new())
 }
 
 /// A lease that has ended since the imported revision gets the shortest TTL, so that its keys go as they did in etcd.

@@ -15,7 +15,7 @@ use super::leases::SharedLeases;
 use crate::connection::request::{GatewayPool, Refused};
 use crate::output::progress::Totals;
 
-const BATCHES_IN_FLIGHT: usize = 4;
+pub(super) const BATCHES_IN_FLIGHT: usize = 4;
 
 /// The first batch that could not be committed.
 pub(super) struct BatchFailure {
@@ -118,6 +118,7 @@ impl<'scope, 'env> Pipeline<'scope, 'env> {
     }
 }
 
-fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+/// Returns a thread's result, and passes its panic on.
+pub(super) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
