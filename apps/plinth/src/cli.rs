@@ -38,6 +38,7 @@ use crate::commands::node::flags::{ForemanArgs, NodeArgs};
 use crate::commands::nodes::flags::NodesArgs;
 use crate::commands::promote::PromoteArgs;
 use crate::commands::put::PutArgs;
+use crate::commands::read_only::ReadOnlyArgs;
 use crate::commands::recover::RecoverArgs;
 use crate::commands::restore::RestoreArgs;
 use crate::commands::services::GatewayArgs;
@@ -130,6 +131,8 @@ pub enum Command {
     Promote(PromoteArgs),
     /// Makes a primary that was replaced by force discard its last commits and follow
     Demote(DemoteArgs),
+    /// Makes the cluster refuse writes, or accept them again
+    ReadOnly(ReadOnlyArgs),
     /// Manages users, grants and tokens
     Users(UsersArgs),
     /// Generates load and measures throughput and latency

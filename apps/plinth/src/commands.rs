@@ -32,6 +32,7 @@ pub(crate) mod node;
 pub(crate) mod nodes;
 pub(crate) mod promote;
 pub(crate) mod put;
+pub(crate) mod read_only;
 pub(crate) mod recover;
 pub(crate) mod restore;
 pub(crate) mod services;

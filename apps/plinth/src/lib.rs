@@ -38,8 +38,8 @@ use cli::{Cli, Command, parsing};
 use commands::{
     add, backup, bench, certs, check, config, delete, demote, dev, down, drill, du, events, export,
     get, health, import, init, jaeger, layout, lease, list, lock, man, members, node, nodes,
-    promote, put, recover, restore, services, shards, shell, slow, status, top, transaction, up,
-    users, version, watch,
+    promote, put, read_only, recover, restore, services, shards, shell, slow, status, top,
+    transaction, up, users, version, watch,
 };
 use launch::process;
 pub use launch::process::MakeDisk;
@@ -94,6 +94,7 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Restore(args) => restore::restore(args),
         Command::Promote(args) => promote::promote(args),
         Command::Demote(args) => demote::demote(args),
+        Command::ReadOnly(args) => end(read_only::read_only(args)),
         Command::Users(args) => users::users(args),
         Command::Bench(args) => bench::bench(args),
         Command::Put(args) => end(put::put(args)),

@@ -184,7 +184,9 @@ impl From<Failure> for Error {
             | ErrorCode::Conflict
             | ErrorCode::TransactionTooOld
             | ErrorCode::TransactionEnded => Status::TIMEOUT,
-            ErrorCode::NotReady if failure.0.is_from_standby() => with_detail(Code::Unavailable),
+            ErrorCode::NotReady if failure.0.is_from_standby() || failure.0.is_read_only() => {
+                with_detail(Code::Unavailable)
+            }
             // Nothing was committed, and another gateway may succeed.
             ErrorCode::NotReady
             | ErrorCode::NoQuorum

@@ -14,6 +14,7 @@
 //! | `etcd_members`, `lookup` | the cluster as etcd's clients see it |
 //! | `recorded_users`, `credentials`, `client_certificates` | keep access in line with the coordinators' configuration |
 //! | `import_fence` | raises, lifts and checks the fence of an import |
+//! | `read_only` | makes the cluster read-only and writable again |
 //!
 //! # Keys, jobs and findings
 //!
@@ -52,6 +53,7 @@ mod node_figures;
 pub mod observer;
 mod open_gateways;
 mod outages;
+pub mod read_only;
 pub mod readiness;
 mod recorded_users;
 pub mod rejoin;

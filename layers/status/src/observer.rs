@@ -27,6 +27,7 @@ use super::diagnosis::Observation;
 use super::events::EventCache;
 use super::import_fence::ImportFence;
 use super::open_gateways::open_cluster;
+use super::read_only::{self, ReadOnlySwitch};
 use super::readiness::Readiness;
 use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
@@ -68,6 +69,15 @@ impl Observer {
     /// Returns the operations on the fence of an import.
     pub fn import_fence(&self) -> ImportFence<'_> {
         ImportFence {
+            context: &self.context,
+            coordinators: &self.coordinators,
+            readiness: &self.readiness,
+        }
+    }
+
+    /// Returns the switch that makes the cluster read-only.
+    pub fn read_only(&self) -> ReadOnlySwitch<'_> {
+        ReadOnlySwitch {
             context: &self.context,
             coordinators: &self.coordinators,
             readiness: &self.readiness,
@@ -181,6 +191,7 @@ impl Observer {
         let mut backups = backups::findings(&backups, self.context.runtime().unix_ms());
         backups.extend(self.backups.full_hold().map(backups::hold_finding));
         backups.extend(self.readiness.topology().and_then(|it| backups::import_finding(&it)));
+        backups.extend(self.readiness.topology().and_then(|it| read_only::finding(&it)));
         backups.extend(self.standby.last_role().iter().flat_map(standby::findings));
         let mut seen = Observation {
             node: self.context.service().node.clone(),

@@ -256,6 +256,8 @@ pub fn refused(error: &BackupError) -> Problem {
         BackupError::Restoring(_)
         | BackupError::Importing
         | BackupError::Standby
+        | BackupError::ReadOnly
+        | BackupError::Unsupported(_)
         | BackupError::NoStandby => ErrorCode::Unsatisfiable,
         BackupError::UnknownRole => ErrorCode::NotReady,
     };

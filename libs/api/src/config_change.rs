@@ -166,7 +166,8 @@ impl ConfigChange {
         }
     }
 
-    /// Refuses a change of users at a standby, which copies those of its primary.
+    /// Refuses a change of users at a standby, which copies those of its primary, and in a read-only cluster, whose snapshot
+    /// may already have been saved.
     fn check_role(&self, recorded: &Recorded) -> Result<(), Box<Problem>> {
         let is_of_users = matches!(
             self,
@@ -180,6 +181,11 @@ impl ConfigChange {
             && recorded.config.backups.standby().is_some_and(|it| it.demoted_in.is_none())
         {
             return Err(backup::refused(&BackupError::Standby).into());
+        }
+
+        let is_in_snapshots = matches!(self, ConfigChange::User(_) | ConfigChange::Accounts(_));
+        if is_in_snapshots && recorded.config.backups.read_only.is_some() {
+            return Err(backup::refused(&BackupError::ReadOnly).into());
         }
         Ok(())
     }

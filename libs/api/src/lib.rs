@@ -35,6 +35,7 @@ pub mod loss;
 pub mod members;
 pub mod node_faults;
 pub mod nodes;
+pub mod read_only;
 pub mod resolver;
 pub mod resources;
 pub mod sequencer;

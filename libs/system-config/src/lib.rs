@@ -24,7 +24,9 @@ pub mod backup {
     };
     pub use crate::change::backup_error::BackupError;
     pub use crate::change::standby::{PrimarySettings, StandbyChange};
-    pub use crate::model::backup::{Backups, Continuous, ImportedRange, Origin, Unfenced};
+    pub use crate::model::backup::{
+        Backups, Continuous, ImportedRange, Origin, ReadOnly, Unfenced,
+    };
     pub use crate::model::fence::{Fence, Import};
     pub use crate::model::restore::{Location, Point, Restore, Target};
     pub use crate::model::standby::{Promoted, Promotion, Standby, Tenure};

@@ -9,7 +9,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 10] = [
     ("A local cluster", &["up", "down", "dev", "drill"]),
     ("Deployment", &["init", "node", "certs"]),
     ("Troubleshooting", &["status", "events", "slow", "top", "du", "health", "check"]),
-    ("Administration", &["config", "users", "nodes", "members", "shards", "layout"]),
+    ("Administration", &["config", "users", "nodes", "members", "shards", "layout", "read-only"]),
     ("Copies of the data", &["backup", "restore", "export", "import"]),
     ("Disasters", &["promote", "demote", "recover"]),
     ("Tools", &["bench", "jaeger", "completions", "man", "version"]),

@@ -116,11 +116,11 @@ fn loss_by_revocation(ask: &AskArgs, lease: LeaseId) -> Result<Option<String>, R
     })
 }
 
-/// Renews through any outage, because the cluster extends leases by its duration. Returns the refusal that ends it.
+/// Renews through any outage or read-only period, because the cluster extends leases by its duration. Returns the refusal that ends it.
 fn keep_renewing(mut renewer: Renewer) -> Refused {
     loop {
         match renewer.renew_when_due() {
-            Err(refused) if !refused.may_pass() => return refused,
+            Err(refused) if !refused.may_pass() && !refused.is_read_only() => return refused,
             _ => {}
         }
     }

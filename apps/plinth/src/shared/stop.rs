@@ -41,7 +41,7 @@ pub(crate) fn end(result: Result<(), Stop>) -> ExitCode {
             if refused.is_from_standby() {
                 refused.message +=
                     "\nhint: `plinth get` and `plinth list` read a standby with --stale";
-            } else if refused.is(ErrorCode::NotReady) {
+            } else if refused.is(ErrorCode::NotReady) && !refused.awaits_operator() {
                 refused.message += "\nhint: `plinth status` shows why the cluster is unavailable";
             }
             failed(refused)

@@ -42,8 +42,8 @@ pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
             );
             let mut failure = Failure::new(ErrorCode::CommitUnknownResult, detail);
 
-            // The caller must learn that only the primary can tell.
-            if problem.is_from_standby() {
+            // The caller must learn that only the primary can tell, or that an operator has stopped all writes.
+            if problem.is_from_standby() || problem.is_read_only() {
                 failure.0.facts = problem.facts;
             }
             failure

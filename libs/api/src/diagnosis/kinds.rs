@@ -81,6 +81,7 @@ kinds! {
         Certificate = "certificate", Warning;
         Issuer = "issuer", Warning;
         GatewayOpen = "gateway_open", Warning;
+        ReadOnly = "read_only", Warning;
         QuotaReached = "quota_reached", Warning;
         BackupFailing = "backup_failing", Warning;
         BackupBehind = "backup_behind", Warning;

@@ -6,12 +6,29 @@
 //!
 //! Raw commits and the removal of ended leases are not checked. The import and the restore consist of the former, and allow
 //! for the latter.
+//!
+//! A read-only cluster relies on the same check of each attempt, but exempts no client and no kind of commit.
 
-use plinth_api::{ErrorCode, Problem};
-use plinth_system_config::backup::Fence;
-use plinth_types::Mutation;
+use plinth_api::{ErrorCode, Problem, read_only};
+use plinth_system_config::backup::{Backups, Fence};
+use plinth_types::{KeyRange, Mutation};
 
 use crate::error::ClientError;
+
+/// Refuses to change users' keys or leases in a read-only cluster. Backups and snapshots still write their own rows.
+pub(crate) fn check_writable(backups: &Backups, mutations: &[Mutation]) -> Result<(), ClientError> {
+    if backups.read_only.is_none() {
+        return Ok(());
+    }
+
+    for mutation in mutations {
+        let range = mutation.range();
+        if !range.from.is_system() || KeyRange::lease_keys().intersection(&range).is_some() {
+            return Err(ClientError::Refused(Box::new(read_only::refusal())));
+        }
+    }
+    Ok(())
+}
 
 /// Refuses mutations that the fence forbids.
 pub(crate) fn check(fence: Option<&Fence>, mutations: &[Mutation]) -> Result<(), ClientError> {
@@ -32,7 +49,7 @@ pub(crate) fn check(fence: Option<&Fence>, mutations: &[Mutation]) -> Result<(),
 #[cfg(test)]
 mod tests {
     use plinth_system_config::backup::{Import, Location, Point, Restore, Target};
-    use plinth_types::{Key, KeyRange, Version};
+    use plinth_types::{Key, Version};
 
     use super::*;
 

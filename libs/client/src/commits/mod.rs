@@ -144,6 +144,7 @@ impl Commits {
             let request = &mut group.commit;
             // That this attempt is refused says nothing of an earlier one.
             let refused = |error| unknown.clone().map_or(error, ClientError::CommitUnknownResult);
+            fence::check_writable(topology.backups(), &request.mutations).map_err(refused)?;
             if obeys_fences {
                 fence::check(topology.fence(), &request.mutations).map_err(refused)?;
             }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use plinth_api::leases::Ttl;
 use plinth_types::{KeyRange, Mutation, Version};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::rows::{self, ClockRecord, Due, Mark};
 use super::saving;
@@ -101,6 +101,8 @@ impl<C: Cluster> Keeper<C> {
     pub(super) async fn run(mut self) {
         let mut last_version = None;
         loop {
+            self.until_writable().await;
+
             let began = Instant::now();
             let version = match self.step().await {
                 Ok(version) => Some(version),
@@ -139,6 +141,15 @@ impl<C: Cluster> Keeper<C> {
                 _ if has_leases => sleep_until(began + PROBE).await,
                 _ => drop(timeout_at(began + IDLE_PROBE, self.shared.wake.notified()).await),
             }
+        }
+    }
+
+    /// Waits while the cluster is read-only. No lease can be renewed then, so that time counts as an outage.
+    async fn until_writable(&mut self) {
+        while self.cluster.with_config(|now| now.config.backups.read_only.is_some()) == Some(true) {
+            self.uptime.fail();
+            self.shared.saves_rarely.send_replace(false);
+            sleep(IDLE_PROBE).await;
         }
     }
 

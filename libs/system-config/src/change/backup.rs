@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::backup_error::BackupError;
 use super::standby::{self, PrimarySettings, StandbyChange};
-use crate::model::backup::{Backups, Continuous, Origin};
+use crate::model::backup::{Backups, Continuous, Origin, ReadOnly};
 use crate::model::fence::{Fence, Import};
 use crate::model::restore::{Location, Restore};
 use crate::model::standby::Tenure;
-use crate::{Authentication, ClientTrust, Issuer, Recorded, Role, SystemConfig, User};
+use crate::{Authentication, ClientTrust, Feature, Issuer, Recorded, Role, SystemConfig, User};
 
 /// The shortest retention period, in milliseconds.
 pub const LEAST_RETENTION_MS: u64 = 1_000;
@@ -159,6 +159,13 @@ pub enum BackupChange {
         /// The change to apply.
         change: StandbyChange,
     },
+    /// Makes the cluster read-only, and ends the epoch.
+    RefuseWrites {
+        /// The present time, in Unix milliseconds.
+        since_ms: u64,
+    },
+    /// Makes a read-only cluster writable.
+    AcceptWrites,
 }
 
 impl BackupChange {
@@ -188,6 +195,8 @@ impl BackupChange {
             }
             BackupChange::ResumeRole { .. } => "the cluster is a standby again".to_owned(),
             BackupChange::Standby { change, .. } => change.describe(),
+            BackupChange::RefuseWrites { .. } => "the cluster becomes read-only".to_owned(),
+            BackupChange::AcceptWrites => "the cluster becomes writable".to_owned(),
         }
     }
 
@@ -198,6 +207,7 @@ impl BackupChange {
         matches!(
             self,
             BackupChange::Demote { .. }
+                | BackupChange::RefuseWrites { .. }
                 | BackupChange::Standby { change: StandbyChange::RaiseVersion(_), .. }
         )
     }
@@ -268,12 +278,25 @@ fn raise(backups: &mut Backups, fence: Fence) -> Result<(), BackupError> {
         Fence::Import(_) => {}
     }
 
+    if backups.read_only.is_some() {
+        return Err(BackupError::ReadOnly);
+    }
     if let Some(other) = &backups.fence
         && other.id() != fence.id()
     {
         return Err(other.refusal());
     }
     backups.fence = Some(fence);
+    Ok(())
+}
+
+/// Makes the cluster read-only, unless a restore, an import or a standby is writing its keys.
+fn refuse_writes(config: &mut SystemConfig<ServiceRef>, since_ms: u64) -> Result<(), BackupError> {
+    config.require(Feature::ReadOnly)?;
+    if let Some(fence) = &config.backups.fence {
+        return Err(fence.refusal());
+    }
+    config.backups.read_only.get_or_insert(ReadOnly { since_ms, last_epoch: config.epoch });
     Ok(())
 }
 
@@ -374,6 +397,8 @@ impl Recorded {
             }
             BackupChange::ForgetFollowed => config.backups.followed = None,
             BackupChange::Standby { id, change } => standby::apply(config, &id, change)?,
+            BackupChange::RefuseWrites { since_ms } => refuse_writes(config, since_ms)?,
+            BackupChange::AcceptWrites => config.backups.read_only = None,
         }
         if next == *self {
             return Ok(None);

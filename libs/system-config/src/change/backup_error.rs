@@ -1,5 +1,7 @@
 //! The error that changes of backups and of standbys share.
 
+use crate::Unsupported;
+
 /// Why a [`BackupChange`](crate::backup::BackupChange) is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
@@ -18,6 +20,12 @@ pub enum BackupError {
     /// The change is for a standby.
     #[error("this cluster is not a standby")]
     NoStandby,
+    /// The change would write, and an operator has forbidden that.
+    #[error("the cluster is read-only, until an administrator runs `plinth read-only off`")]
+    ReadOnly,
+    /// The cluster's format level is too low.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
     /// The configuration has just been rebuilt.
     #[error("the cluster is finding out whether it was a standby before `plinth recover`; retry")]
     UnknownRole,

@@ -158,6 +158,8 @@ pub(super) fn demote(
     config.backups.fence = Some(Fence::Standby { restore, standby: Box::new(standby) });
     config.backups.has_standby = false;
     config.backups.followed = None;
+    // A standby refuses its clients' writes anyway, and must apply those of its primary.
+    config.backups.read_only = None;
     config.backups.continuous.take_if(|_| !keeps_backup);
     Ok(())
 }

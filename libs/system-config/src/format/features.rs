@@ -44,6 +44,8 @@ features! {
     ClosedByDefault = 28, "a cluster that is open only on request";
     /// Storages keep the history of quiet tenants in rows that the previous release would never delete.
     Remnants = 28, "the history of quiet tenants beside a busy one";
+    /// Clients refuse to commit while the configuration says so.
+    ReadOnly = 28, "a read-only cluster";
     /// A change of the configuration sends only the users and roles that differ.
     AccountDeltas = 28, "faster changes among many users";
 }

@@ -1,6 +1,6 @@
 //! The configuration of backups and restores.
 
-use plinth_types::{ConfigVersion, KeyRange, Version};
+use plinth_types::{ConfigVersion, Epoch, KeyRange, Version};
 use serde::{Deserialize, Serialize};
 
 use super::fence::{Fence, Import};
@@ -61,6 +61,15 @@ pub struct Unfenced {
     pub backup: Continuous,
 }
 
+/// An operator's order that no key, lease or user may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct ReadOnly {
+    /// The time of the order, in Unix milliseconds.
+    pub since_ms: u64,
+    /// The last epoch that began while the cluster was writable. Clients that have not heard of the order can commit in it.
+    pub last_epoch: Epoch,
+}
+
 /// Everything that the configuration stores about backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default)]
@@ -90,6 +99,9 @@ pub struct Backups {
     /// True if the configuration was rebuilt, and may have been a standby's. Clients wait until a gateway has found that out.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_role_unknown: bool,
+    /// Present while the cluster refuses writes. It then has no fence, whose owner would write.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_only: Option<ReadOnly>,
 }
 
 impl Backups {
@@ -103,6 +115,7 @@ impl Backups {
             && self.followed.is_none()
             && self.unfenced.is_none()
             && !self.is_role_unknown
+            && self.read_only.is_none()
     }
 
     /// Returns the restore in progress. A standby has none.

@@ -30,6 +30,7 @@ mod lost_shard;
 mod merges;
 mod ownership;
 mod quotas;
+mod read_only;
 mod read_versions;
 mod recover;
 mod relays;

@@ -122,7 +122,7 @@ impl Holder {
                     return Err(refused.reworded(message));
                 }
                 Err(refused)
-                    if refused.may_pass()
+                    if (refused.may_pass() || refused.is_read_only())
                         && ask.cutoff.is_none_or(|at| Instant::now() + PAUSE < at) =>
                 {
                     std::thread::park_timeout(PAUSE);

@@ -79,7 +79,7 @@ impl Refused {
             ErrorKind::ConditionFailed
         } else if self.is(ErrorCode::KeyNotFound) || self.is(ErrorCode::NotFound) {
             ErrorKind::NotFound
-        } else if self.is_from_standby() {
+        } else if self.awaits_operator() {
             ErrorKind::Refused
         } else if self.may_pass()
             || self.is_from_proxy()
@@ -102,7 +102,7 @@ impl Refused {
 
         let (_, problem) = self.answer.as_ref()?;
         match problem.get("retry")?.as_str()? {
-            "same_request" if !self.is_from_standby() => Some("retry later"),
+            "same_request" if !self.awaits_operator() => Some("retry later"),
             "begin_again" if self.is_retryable() => Some("begin again"),
             _ => None,
         }
@@ -127,6 +127,16 @@ impl Refused {
     pub(crate) fn is_from_standby(&self) -> bool {
         let problem = self.answer.as_ref().and_then(|(_, body)| Problem::deserialize(body).ok());
         problem.is_some_and(|it| it.is_from_standby())
+    }
+
+    /// Returns true if a read-only cluster has refused a write.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.fact(plinth_api::read_only::FACT).is_some()
+    }
+
+    /// Returns true if the cluster refuses the request until an operator changes its role.
+    pub(crate) fn awaits_operator(&self) -> bool {
+        self.is_from_standby() || self.is_read_only()
     }
 
     /// Whether it is because something has changed meanwhile.
@@ -160,17 +170,18 @@ impl Refused {
     /// Whether it may be otherwise in a moment: nobody answers, or the cluster says so.
     ///
     /// A standby says so for the sake of clients behind a load balancer, but it stays a standby until an operator acts.
+    /// The same holds for a read-only cluster.
     pub(crate) fn may_pass(&self) -> bool {
-        self.silence.is_some() || self.is_retryable() && !self.is_from_standby()
+        self.silence.is_some() || self.is_retryable() && !self.awaits_operator()
     }
 
     /// Whether nobody knows if it took effect.
     pub(crate) fn is_unknown(&self) -> bool {
         match &self.answer {
             Some((_, problem)) => {
-                // A standby applies nothing. It only cannot speak for earlier attempts, which the command knows itself.
+                // A standby or a read-only cluster applies nothing. It only cannot speak for earlier attempts, which the command knows itself.
                 problem.get("outcome").is_some_and(|outcome| outcome == "unknown")
-                    && !self.is_from_standby()
+                    && !self.awaits_operator()
             }
             None => self.silence == Some(Silence::Cut),
         }

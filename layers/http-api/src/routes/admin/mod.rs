@@ -14,6 +14,7 @@ mod import;
 mod issuers;
 mod members;
 mod nodes;
+mod read_only;
 mod shards;
 mod space;
 mod standby;
@@ -33,6 +34,7 @@ pub(super) fn routes() -> Routes<HttpGateway> {
         .merge(backup::routes())
         .merge(standby::routes())
         .merge(import::routes())
+        .merge(read_only::routes())
         .merge(export::routes())
         .merge(members::routes())
         .merge(users::routes())

@@ -32,6 +32,8 @@ pub(super) enum Condition {
     Prefix,
     /// The cluster has become a standby.
     Standby,
+    /// The cluster is read-only.
+    ReadOnly,
 }
 
 /// The senders of the table's requests.
@@ -80,6 +82,7 @@ impl Condition {
             Condition::Import => "import",
             Condition::Prefix => "prefix",
             Condition::Standby => "standby",
+            Condition::ReadOnly => "readonly",
         }
     }
 
@@ -99,7 +102,7 @@ impl Condition {
         }
     }
 
-    /// Takes the steps that do not affect the user yet, except that an import needs empty folders.
+    /// Takes the steps that do not affect the user's reads yet, except that an import needs empty folders.
     pub(super) async fn prepare(self, admin: &Client) {
         match self {
             Condition::History => {
@@ -114,6 +117,8 @@ impl Condition {
                 let backup = json!({"location": {"url": "s3://backup"}, "no_encryption": true});
                 admin.until(200, &format!("PUT /v1/backup {backup}")).await;
             }
+            // This takes a recovery, which would end the open transactions before their requests show anything.
+            Condition::ReadOnly => drop(admin.until(200, "PUT /v1/read_only").await),
             Condition::Control | Condition::Grant | Condition::Quota | Condition::Rate => {}
         }
     }
@@ -129,7 +134,7 @@ impl Condition {
         };
 
         match self {
-            Condition::Control => {}
+            Condition::Control | Condition::ReadOnly => {}
             Condition::Grant => amend("acme", json!({"revoke": revocable_grants()})).await,
             Condition::Quota => amend("acme", json!({"storage_bytes": 1_000})).await,
             Condition::Rate => {
@@ -158,6 +163,7 @@ impl Condition {
             Condition::History => ("GET /v1/keys/$key?at=$old", "gone"),
             Condition::Import | Condition::Prefix => ("GET /v1/keys/$key", "fenced"),
             Condition::Standby => ("GET /v1/keys/$key", "standby"),
+            Condition::ReadOnly => (GROWING_WRITE, "frozen"),
         };
         let mut probe = Trial::new(Row { request: request.to_owned(), ..Row::default() });
         probe.define("$old", old_version.to_owned());

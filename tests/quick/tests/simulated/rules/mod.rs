@@ -1,5 +1,5 @@
 //! Every data operation of both APIs obeys every rule: grants, quotas, rates, the start of a
-//! user's history, the fence of an import, and the role of a standby.
+//! user's history, the fence of an import, the role of a standby, and a read-only cluster.
 //!
 //! `table.txt` has a row for each operation and a column for each condition. Each test runs one
 //! column on a cluster of its own, and reports all cells that differ.
@@ -60,6 +60,11 @@ fn every_operation_obeys_the_import_of_a_prefix() {
 #[test]
 fn every_operation_obeys_the_role_of_a_standby() {
     check(Condition::Standby);
+}
+
+#[test]
+fn every_operation_obeys_a_read_only_cluster() {
+    check(Condition::ReadOnly);
 }
 
 fn check(condition: Condition) {

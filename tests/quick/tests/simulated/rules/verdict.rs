@@ -25,6 +25,7 @@ pub(super) fn of_http(reply: &Reply) -> String {
     let has_fact = |name: &str| problem["facts"].get(name).is_some();
     let word = match problem["code"].as_str().unwrap_or("no problem") {
         "not_ready" | "commit_unknown_result" if has_fact("standby") => "standby",
+        "not_ready" | "commit_unknown_result" if has_fact("read_only") => "frozen",
         "not_ready" if reply.body.contains("import") => "fenced",
         "commit_unknown_result" => "unknown",
         "forbidden" => "denied",
@@ -68,6 +69,7 @@ fn etcd_refusal(message: &Value) -> Option<String> {
     let word = match code {
         Some(FAILED_PRECONDITION) => "refused",
         _ if text.contains("is a standby") => "standby",
+        _ if text.contains("is read-only") => "frozen",
         _ if text.contains("permission denied") => "denied",
         _ if text.contains("database space exceeded") => "full",
         _ if text.contains("too many requests") => "limited",
