@@ -18,6 +18,7 @@ mod go_example;
 mod grpcio;
 mod history;
 mod import;
+mod kubernetes;
 mod kv;
 mod large_ranges;
 mod leases;
@@ -65,6 +66,11 @@ fn conform(url: &str) -> Outcome {
     // These need a server that nobody else writes to, or affect all keys.
     run(url, &cases![watches::progress_reaches_the_latest_revision_on_an_idle_server])?;
     run(url, &cases![kv::compaction_ends_reads_and_watches_of_older_revisions])?;
+    let cached = cases![
+        kubernetes::a_get_from_the_cache_sees_every_earlier_write,
+        kubernetes::the_header_of_a_failed_txn_covers_the_write_that_defeated_it,
+    ];
+    run(url, &cached)?;
     // These would delay the cases that have time limits.
     let bursts = cases![
         bursts::every_renewal_of_a_burst_gets_a_response,

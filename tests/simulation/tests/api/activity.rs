@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use plinth_store::DiskDelays;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
@@ -78,6 +78,29 @@ fn a_slow_disk_is_named_by_every_gateway_until_it_recovers() {
         set_sync_time(bed, &["node-3"], 2);
         repeat(&writer, "PUT /v1/keys/a 1", 40).await;
         assert_eq!(finding(&operator).await, None);
+    });
+}
+
+#[test]
+fn a_list_that_waits_for_the_cluster_succeeds_and_is_slow() {
+    run(async |bed| {
+        bed.anonymous.send("PUT /v1/keys/app/hot 1").await.json();
+        let etcd = bed.anonymous.etcd();
+
+        // A Range would fail after 5 s, and rely on its client to repeat it.
+        bed.power(1).await;
+        sleep(2 * SECOND).await;
+        let restore = async {
+            sleep(6 * SECOND).await;
+            bed.power(3).await;
+        };
+        let request = format!("POST /v3/kv/rangestream {}", json!({"key": HOT}));
+        let (reply, ()) = join(etcd.send(&request), restore).await;
+        assert_eq!(reply.json()["result"]["range_response"]["count"], "1");
+
+        let list = slow_request(&bed.anonymous, "operation", "etcd kv/rangestream").await;
+        assert_eq!([&list["key"], &list["outcome"]], ["app/hot", "ok"]);
+        assert!(list["duration_ms"].as_u64() >= Some(5_000), "{list}");
     });
 }
 
