@@ -165,7 +165,7 @@ services:
     ports: ["127.0.0.1:${PLINTH_GATEWAY_PORT:-4000}:7000"]
 
   jaeger:
-    image: jaegertracing/jaeger:2.15.1
+    image: jaegertracing/jaeger:2.23.0
     command: [--config, /etc/jaeger/config.yaml]
     volumes: ["./monitoring/jaeger.yaml:/etc/jaeger/config.yaml:ro"]
     mem_limit: 1g
