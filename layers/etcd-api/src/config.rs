@@ -30,6 +30,13 @@ pub struct EtcdConfig {
     pub version: String,
 }
 
+impl EtcdConfig {
+    /// Returns the `MAJOR.MINOR` of [`EtcdConfig::version`].
+    pub(crate) fn series(&self) -> &str {
+        self.version.rsplit_once('.').map_or(&self.version, |(series, _)| series)
+    }
+}
+
 impl Default for EtcdConfig {
     fn default() -> EtcdConfig {
         EtcdConfig {
@@ -37,10 +44,10 @@ impl Default for EtcdConfig {
             streams: 16_384,
             watches: 32_768,
             txn_operations: 128,
-            // The release whose permissions the gateway follows. Scanners flag earlier ones, and Go's client 3.7 can reject
+            // The newest release against whose security fixes the gateway was checked. Scanners flag earlier ones, and Go's client 3.7 can reject
             // those before 3.6. kubeadm requires 3.5.24. Kubernetes infers only that it may request watch progress, from
             // 3.5.13 on, and tries RangeStream whatever the version.
-            version: "3.7.1".to_owned(),
+            version: "3.7.5".to_owned(),
         }
     }
 }

@@ -89,9 +89,8 @@ fn parameter<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
 }
 
 fn version(server: &Server) -> Value {
-    let version = server.config().version.as_str();
-    let series = version.rsplit_once('.').map_or(version, |(series, _)| series);
-    json!({"etcdserver": version, "etcdcluster": format!("{series}.0")})
+    let config = server.config();
+    json!({"etcdserver": config.version, "etcdcluster": format!("{}.0", config.series())})
 }
 
 async fn health(server: &Server) -> Result<(), String> {

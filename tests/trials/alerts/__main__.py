@@ -31,8 +31,6 @@ WRITERS = 3
 SLOW_DISK = {"etcdHighFsyncDurations", "etcdHighCommitDurations"}
 LOST_MEMBER = {"etcdMembersDown"}
 LOST_MAJORITY = {"etcdInsufficientMembers", "etcdNoLeader", "etcdHighNumberOfFailedGRPCRequests"}
-# etcd's alert about fragmentation reads this, which has no meaning here.
-ABSENT_METRICS = {"etcd_mvcc_db_total_size_in_use_in_bytes"}
 
 
 def instance(node: int) -> str:
@@ -113,10 +111,11 @@ def require_silent(prometheus: Prometheus, unexpected: set[str], node: int | Non
 
 def check_healthy(prometheus: Prometheus, rules: str) -> None:
     """An alert without data is silent too, so every metric must exist at every member."""
-    for metric in sorted(set(re.findall(r"\b(?:etcd|grpc_server)_\w+", rules)) - ABSENT_METRICS):
+    for metric in sorted(set(re.findall(r"\b(?:etcd|grpc_server)_\w+", rules))):
         await_total(prometheus, f"count(count by (instance) ({metric}))", NODES)
     await_total(prometheus, "etcd_server_has_leader", NODES)
     await_total(prometheus, "etcd_server_is_leader", 1)
+    await_total(prometheus, "count(count by (server_id) (etcd_server_id))", NODES)
 
     # A busy machine may have had slow syncs during the start. Each rule has seen a whole window by the end of this.
     await_total(prometheus, f"count(up offset {WINDOW_SECONDS}s)", NODES)

@@ -7,14 +7,19 @@ use plinth_telemetry::{Counter, Gauge, GaugeVec, MetricError, Metrics};
 
 use crate::server::Server;
 
-/// The vectors have no labels. Unlike plain gauges, they can be absent while their value is unknown.
+/// The first three vectors have their value in a label. The others have no labels, but unlike plain gauges, they can be
+/// absent while their value is unknown.
 pub(super) struct MemberMetrics {
+    id: GaugeVec,
+    server_version: GaugeVec,
+    cluster_version: GaugeVec,
     has_leader: Gauge,
     is_leader: Gauge,
     leader_changes: Counter,
     watchers: Gauge,
     keys: GaugeVec,
     size: GaugeVec,
+    size_in_use: GaugeVec,
     quota: GaugeVec,
     memory: GaugeVec,
 }
@@ -22,6 +27,21 @@ pub(super) struct MemberMetrics {
 impl MemberMetrics {
     pub(super) fn new(metrics: &Metrics) -> Result<MemberMetrics, MetricError> {
         Ok(MemberMetrics {
+            id: metrics.gauge_vec(
+                "etcd_server_id",
+                "1, with this member's id",
+                &["server_id"],
+            )?,
+            server_version: metrics.gauge_vec(
+                "etcd_server_version",
+                "1, with the release of etcd that this gateway reports",
+                &["server_version"],
+            )?,
+            cluster_version: metrics.gauge_vec(
+                "etcd_cluster_version",
+                "1, with the first two numbers of that release",
+                &["cluster_version"],
+            )?,
             has_leader: metrics.gauge(
                 "etcd_server_has_leader",
                 "1 if this gateway reaches the cluster, and the coordinators have a leader",
@@ -44,6 +64,11 @@ impl MemberMetrics {
                 "Estimated bytes of the keys and values on this node, without history or compression",
                 &[],
             )?,
+            size_in_use: metrics.gauge_vec(
+                "etcd_mvcc_db_total_size_in_use_in_bytes",
+                "The same as etcd_mvcc_db_total_size_in_bytes, because storages reclaim space by themselves",
+                &[],
+            )?,
             quota: metrics.gauge_vec(
                 "etcd_server_quota_backend_bytes",
                 "The size of this node's keys and values, plus the free space above its disk's reserve",
@@ -59,6 +84,11 @@ impl MemberMetrics {
 
     /// Only one update may run at a time.
     pub(super) async fn update(&self, server: &Server, survey: &EtcdSurvey) {
+        let config = server.config();
+        self.id.with_label_values(&[format!("{:x}", server.member_id)]).set(1);
+        self.server_version.with_label_values(&[config.version.as_str()]).set(1);
+        self.cluster_version.with_label_values(&[config.series()]).set(1);
+
         let (members, observer) = (&server.members, &server.gateway.observer);
         let is_cut_off = server.is_cut_off();
         let (leader, sizes) =
@@ -78,6 +108,7 @@ impl MemberMetrics {
         let quota = size.zip(disk).map(|(size, disk)| quota(size, disk));
         show(&self.keys, sizes.map(|it| it.keys));
         show(&self.size, size);
+        show(&self.size_in_use, size);
         show(&self.quota, quota.filter(|bytes| *bytes > 0));
         show(&self.memory, resources.map(|it| it.memory_bytes));
     }

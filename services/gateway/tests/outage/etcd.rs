@@ -410,7 +410,7 @@ async fn the_version_and_the_size_of_a_txn_can_be_set() {
     let changed =
         EtcdConfig { version: "3.6.5".to_owned(), txn_operations: 1_024, ..EtcdConfig::default() };
     for (config, versions, limit) in
-        [(EtcdConfig::default(), ["3.7.1", "3.7.0"], 128), (changed, ["3.6.5", "3.6.0"], 1_024)]
+        [(EtcdConfig::default(), ["3.7.5", "3.7.0"], 128), (changed, ["3.6.5", "3.6.0"], 1_024)]
     {
         let gateway = Gateway::with("url", config).await;
         let expected = serde_json::json!({"etcdserver": versions[0], "etcdcluster": versions[1]});

@@ -39,6 +39,7 @@ pub(crate) fn metrics_have_plinths_names(plinth: &Plinth) -> Outcome {
 
     let text = response.text()?;
     assert!(text.contains(r#"plinth_gateway_connections{api="etcd""#), "{text}");
+    assert!(text.contains(r#"etcd_cluster_version{cluster_version="3.7"} 1"#), "{text}");
     assert_eq!(http.post(&url).send()?.status(), 405);
     Ok(())
 }

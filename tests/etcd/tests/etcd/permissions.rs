@@ -195,7 +195,7 @@ fn auth_calls() -> Vec<Call> {
     ]
 }
 
-/// Returns the calls for which etcd 3.5.30 is no model, each with another call that has the rule of etcd 3.7.1.
+/// Returns the calls for which etcd 3.5.30 is no model, each with another call that has the rule of etcd 3.7.5.
 fn calls_with_a_stand_in() -> [(Call, Call); 5] {
     let endless = json!({"key": key("a"), "range_end": key("\0")});
     let election = json!({"name": key("a/election")});
@@ -242,6 +242,27 @@ fn every_call_is_refused_to_the_same_callers_as_in_etcd() -> Outcome {
         }
     }
     ensure!(differences.is_empty(), "{}", differences.join("\n"));
+    Ok(())
+}
+
+/// Before 3.7.5, etcd authorized such a range as one key, and served it as all keys from there on.
+#[test]
+fn an_explicitly_empty_range_end_selects_one_key() -> Outcome {
+    let plinth = Plinth::dev()?;
+    let server = Server::prepare(&plinth.url())?;
+    let (_, tenant) =
+        server.callers.iter().find(|(name, _)| *name == "tenant").context("tenant")?;
+    let send = |call: Call| server.send(tenant, &call);
+    send(("kv/put", json!({"key": key("a")})))?;
+
+    // The keys `a/election/2` and `z` follow, and neither has the lease 0.
+    let range = json!({"key": key("a"), "range_end": ""});
+    assert_eq!(send(("kv/range", range.clone()))?["count"], "1");
+    let streamed = send(("kv/rangestream", range.clone()))?;
+    assert_eq!(streamed["result"]["range_response"]["count"], "1", "{streamed}");
+    let compare = json!({"key": key("a"), "range_end": "", "target": "LEASE", "lease": 0});
+    assert_eq!(send(("kv/txn", json!({"compare": [compare]})))?["succeeded"], true);
+    assert_eq!(send(("kv/deleterange", range))?["deleted"], "1");
     Ok(())
 }
 

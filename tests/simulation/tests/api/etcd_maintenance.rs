@@ -127,6 +127,9 @@ fn the_metrics_follow_the_loss_of_members() -> Result<(), String> {
             "etcd_disk_backend_commit_duration_seconds_count",
             "etcd_network_peer_round_trip_time_seconds_count",
             "etcd_mvcc_db_total_size_in_bytes",
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "etcd_server_id{server_id=",
+            "etcd_server_version{server_version=",
         ] {
             until_metric(&etcd.at(2), name, |value| value > 0.0).await;
         }
