@@ -237,6 +237,11 @@ impl<'a> Scoped<'a> {
         self.engine.database.read_version(self.engine.deadline()).await.map_err(failed)
     }
 
+    /// Makes the latest committed version pass the last change soon, even if nobody writes.
+    pub async fn hasten_next_version(&self) {
+        self.engine.database.hasten_next_version().await;
+    }
+
     /// Returns the latest committed version with its last change, which is etcd's revision. They need no grant.
     pub async fn latest_change(&self) -> Result<LatestChange, Failure> {
         self.engine.database.latest_change(self.engine.deadline()).await.map_err(failed)

@@ -6,7 +6,6 @@ use plinth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::sequencer::{CommittedRequest, CommittedVersion};
 use crate::{Endpoint, Nothing};
 
 /// A service of the epoch, with the process that runs it.
@@ -208,6 +207,13 @@ pub struct ReadVersion {
     pub last_change: Option<Version>,
 }
 
+/// Asks for the empty batch that follows the last change, without the usual delay.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct EmptyBatchRequest {
+    /// The caller's epoch.
+    pub epoch: Epoch,
+}
+
 /// Reports the storages' progress to a proxy, which admits commits accordingly.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Rate {
@@ -298,9 +304,9 @@ pub const COMMIT: Endpoint<CommitRequest, Committed> =
 /// `POST /v1/group_commits`: responds with the last member's version.
 pub const GROUP_COMMIT: Endpoint<GroupCommitRequest, Committed> =
     Endpoint::linked_post("/v1/group_commits").always_encoded();
-/// `POST /v1/commit_waits`: waits until a version is committed.
-pub const AWAIT_COMMIT: Endpoint<CommittedRequest, CommittedVersion> =
-    Endpoint::linked_post("/v1/commit_waits");
+/// `POST /v1/empty_batches`.
+pub const EMPTY_BATCH: Endpoint<EmptyBatchRequest, Nothing> =
+    Endpoint::one_way_post("/v1/empty_batches");
 /// `POST /v1/read_versions`.
 pub const READ_VERSION: Endpoint<ReadVersionRequest, ReadVersion> =
     Endpoint::linked_post("/v1/read_versions");

@@ -234,6 +234,15 @@ pub struct PushAnswer {
     pub durable: Version,
 }
 
+/// Tells a log that every batch up to a version is committed.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct CommitNotice {
+    /// The epoch of the commit proxy that has seen the commit.
+    pub epoch: Epoch,
+    /// The version of a committed batch.
+    pub version: Version,
+}
+
 /// Asks for a tag's entries after a version.
 #[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema, utoipa::IntoParams)]
 pub struct PullQuery {
@@ -478,6 +487,9 @@ pub const LOCK: Endpoint<LockRequest, LockAnswer> = Endpoint::post("/v1/locks");
 pub const ASSIGN: Endpoint<Assignment, Nothing> = Endpoint::put("/v1/assignment");
 /// `POST /v1/entries`.
 pub const PUSH: Endpoint<Entry, PushAnswer> = Endpoint::linked_post("/v1/entries");
+/// `POST /v1/commit_notices`.
+pub const COMMIT_NOTICE: Endpoint<CommitNotice, Nothing> =
+    Endpoint::one_way_post("/v1/commit_notices");
 /// `GET /v1/entries`.
 pub const PULL: Endpoint<PullQuery, PullAnswer> = Endpoint::linked_get("/v1/entries");
 /// `POST /v1/shared_pulls`.

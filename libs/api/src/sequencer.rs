@@ -70,15 +70,6 @@ pub struct LatestCommit {
     pub last_change: Option<Version>,
 }
 
-/// Asks whether a version is committed.
-#[derive(Clone, Debug, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct CommittedRequest {
-    /// The caller's epoch.
-    pub epoch: Epoch,
-    /// The version.
-    pub version: Version,
-}
-
 /// The latest committed version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct CommittedVersion {

@@ -271,6 +271,10 @@ pub struct ChangesRequest {
     pub read_version: Version,
     /// How long to wait for a change, in milliseconds. At most 30,000.
     pub wait_ms: u64,
+    /// True if the wait should end early while a large deletion in the ranges is being applied. The response then has no
+    /// changes and reports more, and the caller can ask again for fewer keys.
+    #[serde(default)]
+    pub is_prompt: bool,
 }
 
 /// Consecutive changes of the watched ranges.

@@ -36,7 +36,6 @@ use crate::reads::space::SizedPart;
 use crate::replicas::Replicas;
 use crate::topology::{Followed, Topology, follow};
 use crate::versions::ReadVersions;
-use crate::watches::feed::Witness;
 use crate::watches::{Watches, previous};
 
 /// A cluster, as a client sees it. Cheap to clone.
@@ -336,6 +335,11 @@ impl Database {
     /// As [`Database::get`].
     pub async fn read_version(&self, within: Duration) -> Result<Version, ClientError> {
         self.versions().latest(Deadline::after(within)).await
+    }
+
+    /// Makes the read version pass the last change soon, even if nobody writes. That otherwise takes about 100 ms.
+    pub async fn hasten_next_version(&self) {
+        self.owners.watches.feed.hasten_empty_batch().boxed().await;
     }
 
     /// Returns the newest read or commit version that this client has got in the current epoch. It may be of any age.
@@ -757,7 +761,7 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
-        self.owners.watches.feed.changes(ranges, after, wait, within, Witness::Storage, None).await
+        self.owners.watches.feed.changes(ranges, after, wait, within, false, None).await
     }
 
     /// Adds the previous rows and values that some results of [`Database::row_changes`] lack. Values of more than `value_limit`
@@ -774,9 +778,8 @@ impl Database {
         previous::read(&self.reads().ranges, changes, value_limit, within).boxed().await
     }
 
-    /// As [`Database::row_changes`], but returns a change about when its writer gets the response, instead of a batch later.
-    /// That can cost a request to each commit proxy. While a large deletion in the ranges is being applied, it returns early,
-    /// without changes and with `more` set.
+    /// As [`Database::row_changes`], but returns early while a large deletion in the ranges is being applied, without changes
+    /// and with `more` set.
     ///
     /// # Errors
     /// As [`Database::row_changes`].
@@ -788,7 +791,7 @@ impl Database {
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
         let feed = &self.owners.watches.feed;
-        let response = feed.changes(ranges, after, wait, within, Witness::Proxy, None).await?;
+        let response = feed.changes(ranges, after, wait, within, true, None).await?;
 
         // A conditional write can read at this version. `after` itself is only the caller's claim.
         if response.version > after && !response.more {
@@ -810,7 +813,7 @@ impl Database {
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
         let feed = &self.owners.watches.feed;
-        let recorded = feed.changes(ranges, after, Duration::ZERO, within, Witness::Proxy, filter);
+        let recorded = feed.changes(ranges, after, Duration::ZERO, within, true, filter);
         recorded.await.map(RowChanges::net)
     }
 }

@@ -8,7 +8,7 @@ use futures::future::{BoxFuture, try_join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::commit_proxy::{Assignment, Peer};
-use plinth_api::log::{CONFIRM, ConfirmQuery, PUSH, PushAnswer};
+use plinth_api::log::{COMMIT_NOTICE, CONFIRM, CommitNotice, ConfirmQuery, PUSH, PushAnswer};
 use plinth_api::resolver::{RESOLVE, Resolution, Verdict};
 use plinth_api::sequencer::{
     BatchReport, COMMIT_VERSION, COMMITTED, CommitVersion, CommitVersionRequest, LatestCommit,
@@ -23,12 +23,14 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::command::{PeerFailure, Work};
-use crate::quorum::Push;
+use crate::quorum::{Notice, Push};
 
 /// The first pause before a request is repeated; doubled each time.
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a read round waits for the logs that were fastest in the last one, before it asks the others too.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(2);
+/// A log gets no notice for this long after one has failed. It may be of a release without notices.
+const NOTICE_PAUSE: Duration = Duration::from_millis(250);
 /// A call gets another `peer_timeout_ms` for this many bytes in flight to a log.
 const BYTES_PER_TIMEOUT: usize = 512 << 10;
 /// The longest time limit of a call, as a multiple of `peer_timeout_ms`.
@@ -43,6 +45,8 @@ pub(crate) enum Done {
     Resolved(Work, Vec<Vec<Verdict>>),
     /// One log's durable version after a push.
     Pushed(Push, Result<Version, PeerFailure>),
+    /// The log at this position may get another notice.
+    Notified(Epoch, usize),
     Logged(Work),
     Reported(Work),
     /// The sequencer's version if it was asked, and the logs that confirmed the epoch if a quorum was enough.
@@ -91,6 +95,15 @@ pub(crate) async fn push(caller: Caller, members: Arc<Assignment>, push: Push) -
         Err(PeerFailure { peer: peer.service.clone(), detail, is_superseded: false })
     });
     Done::Pushed(push, result)
+}
+
+/// A failure ends nothing, because the next batch carries the same version.
+pub(crate) async fn notify(caller: Caller, members: Arc<Assignment>, notice: Notice) -> Done {
+    let request = CommitNotice { epoch: members.epoch, version: notice.version };
+    if caller.call(&members.logs[notice.log].peer, &COMMIT_NOTICE, &request).await.is_err() {
+        sleep(NOTICE_PAUSE).await;
+    }
+    Done::Notified(members.epoch, notice.log)
 }
 
 pub(crate) async fn report(

@@ -23,7 +23,7 @@ pub struct Limits {
     /// How long a transaction waits at most for the batch under way, unless as many wait as a batch can have. Then
     /// another one begins beside it. Larger batches cost less.
     pub batch_wait: Duration,
-    /// How long a batch waits at most for the clients of the previous one, if that had many transactions.
+    /// How long a batch waits at most for the clients of the previous one, while writers overlap.
     pub linger: Duration,
     /// Batches with transactions that are under way at a time, at least 1.
     pub batches: usize,
@@ -38,8 +38,8 @@ pub struct Limits {
     pub waiting_reads: usize,
     /// How long a commit may wait for admission.
     pub rate_wait: Duration,
-    /// How long the news that a commit is committed waits for another batch to carry it to the logs, before an empty
-    /// one does.
+    /// How long the proxy waits for another batch to carry the last commit to the logs' disks, before an empty one does. A lost
+    /// notice delays events by as much.
     pub news_wait: Duration,
 }
 
@@ -56,8 +56,8 @@ impl Default for Limits {
             waiting_bytes: 64 << 20,
             waiting_reads: 20_000,
             rate_wait: Duration::from_secs(1),
-            // A client that commits back to back sends its next commit sooner than this.
-            news_wait: Duration::from_millis(3),
+            // The keeper of the lease clock probes 200 ms after its save, and would take a later empty batch for a new commit.
+            news_wait: Duration::from_millis(100),
         }
     }
 }

@@ -10,7 +10,7 @@ use plinth_api::commit_proxy::{
     Assignment, Committed, Opening, Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
 use plinth_api::log::Entry;
-use plinth_api::sequencer::{CommittedRequest, CommittedVersion, LatestCommit};
+use plinth_api::sequencer::LatestCommit;
 use plinth_service::{Context, Exit, Mailbox};
 use plinth_types::{Epoch, Incarnation, Version};
 use tokio::sync::mpsc;
@@ -20,7 +20,6 @@ use tracing::{Instrument as _, Span};
 use crate::Limits;
 use crate::calls::{self, Caller, Confirmers, Done, InFlight};
 use crate::command::{Command, PeerFailure, Ticket, Work};
-use crate::commit_waits::CommitWaits;
 use crate::faults;
 use crate::machine::CommitProxy;
 use crate::meters::Meters;
@@ -43,7 +42,7 @@ pub(crate) enum Event {
     Open(Opening, Reply<()>),
     Commit(Epoch, Transaction, Waiting<Committed>),
     ReadVersion(ReadVersionRequest, Waiting<ReadVersion>),
-    AwaitCommit(CommittedRequest, Reply<CommittedVersion>),
+    EmptyBatch(Epoch, Reply<()>),
     Rate(Rate, Reply<RateAnswer>),
     Status(Reply<Status>),
 }
@@ -80,7 +79,6 @@ pub(crate) async fn drive(
         quorum: None,
         commits: BTreeMap::new(),
         reads: BTreeMap::new(),
-        commit_waits: CommitWaits::default(),
         spans: BTreeMap::new(),
         last_batch: None,
         calls: InFlight::new(),
@@ -103,6 +101,7 @@ pub(crate) async fn drive(
                 None => return Exit::failure("nobody can ask any more"),
             },
         }
+        driver.notify_logs();
         if let Some((_, until)) = &driver.director
             && (driver.machine.rate_answer().needs_progress || *until <= Instant::now())
         {
@@ -125,7 +124,6 @@ struct Driver {
     commits: BTreeMap<Ticket, Waiting<Committed>>,
     /// Each with the log that the caller itself asks to confirm the epoch.
     reads: BTreeMap<Ticket, (Waiting<ReadVersion>, Option<Incarnation>)>,
-    commit_waits: CommitWaits,
     /// The span that a batch's calls belong to.
     spans: BTreeMap<Work, Span>,
     /// The trace of the newest batch with transactions: the empty batch that follows joins it. Not
@@ -157,6 +155,22 @@ impl Driver {
         }
     }
 
+    /// Sends a notice to each log that has not heard of the newest committed change.
+    fn notify_logs(&mut self) {
+        let Some(notice) = self.machine.notice() else { return };
+        let Some(quorum) = &mut self.quorum else { return };
+        if quorum.members().epoch != notice.epoch {
+            return;
+        }
+
+        let mut notices = quorum.notices(notice.version);
+        faults::on_notices(self.context.runtime(), quorum, &mut notices);
+        let members = Arc::clone(quorum.members());
+        for notice in notices {
+            self.start(calls::notify(self.caller(&members), Arc::clone(&members), notice));
+        }
+    }
+
     fn answer_director(&mut self) {
         let answer = self.machine.rate_answer();
         self.meters.rate(answer.throttling.map(|throttling| throttling.per_second));
@@ -172,7 +186,6 @@ impl Driver {
                 let epoch = assignment.epoch;
                 faults::on_assignment(self.context.runtime(), &mut assignment);
                 let result = self.machine.assign(*assignment);
-                self.commit_waits.retry(&mut self.machine);
                 if result.is_ok() {
                     self.context.set_epoch(epoch);
                     self.context.set_state("assigned");
@@ -208,9 +221,9 @@ impl Driver {
                 self.reads.insert(ticket, (waiting, confirming_log));
                 self.machine.read_version(ticket, epoch, count)
             }
-            Event::AwaitCommit(request, reply) => {
-                self.commit_waits.serve(&mut self.machine, request, reply);
-                vec![]
+            Event::EmptyBatch(epoch, reply) => {
+                let _ = reply.send(self.machine.hasten_announcement(epoch));
+                self.machine.tick()
             }
             Event::Rate(rate, reply) => match self.machine.set_rate(&rate) {
                 Ok(commands) => {
@@ -242,6 +255,14 @@ impl Driver {
                 self.machine.resolved(batch, &verdicts)
             }
             Done::Pushed(push, result) => return self.pushed(push, result),
+            Done::Notified(epoch, log) => {
+                if let Some(quorum) = self.quorum.as_mut()
+                    && quorum.members().epoch == epoch
+                {
+                    quorum.notice_ended(log);
+                }
+                return;
+            }
             Done::Logged(batch) => {
                 let commands = self.machine.logged(batch);
                 self.end_span(batch);
@@ -263,7 +284,6 @@ impl Driver {
             Done::Failed(work, failure) => self.machine.failed(work, failure),
         };
         self.carry_out(commands);
-        self.commit_waits.retry(&mut self.machine);
         if let Some(exit) = &mut self.exit {
             exit.is_routine |= is_superseded;
         }

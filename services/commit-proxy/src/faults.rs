@@ -16,7 +16,7 @@ use plinth_types::{KeyRange, Mutation, Tag};
 use crate::calls::{Confirmers, Done, InFlight};
 use crate::command::{Command, Work};
 use crate::quorum::Push;
-pub(crate) use crate::quorum::faults::{on_pushes, pop_uncommitted};
+pub(crate) use crate::quorum::faults::{on_notices, on_pushes, pop_uncommitted};
 use crate::refusal::Refusal;
 use crate::transaction::Transaction;
 
@@ -72,7 +72,7 @@ pub(crate) fn on_commands(runtime: &Runtime, mut commands: Vec<Command>) -> Vec<
         Command::Begin { batch, tickets, .. } if tickets.is_empty() => Some(*batch),
         _ => None,
     });
-    if let Some(empty) = empty.filter(|_| runtime.fault("commit_proxy.no_empty_batch")) {
+    if let Some(empty) = empty.filter(|_| runtime.fault("commit_proxy.announces_nothing")) {
         commands.retain(|command| {
             !matches!(command, Command::Begin { batch, .. } | Command::Resolve { batch, .. } if *batch == empty)
         });

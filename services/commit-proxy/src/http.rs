@@ -1,28 +1,22 @@
 //! The commit proxy's endpoints.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::State;
 use plinth_api::commit_proxy::{
-    self, Assignment, CommitRequest, Committed, GroupCommitRequest, Opening, Rate, RateAnswer,
-    ReadVersion, ReadVersionRequest, Status,
+    self, Assignment, CommitRequest, Committed, EmptyBatchRequest, GroupCommitRequest, Opening,
+    Rate, RateAnswer, ReadVersion, ReadVersionRequest, Status,
 };
 use plinth_api::contention::{RELEASE, RESERVE, ReleaseRequest, ReserveRequest};
-use plinth_api::sequencer::{CommittedRequest, CommittedVersion};
 use plinth_api::{ErrorCode, Nothing, Problem};
 use plinth_service::{Answer, FENCED, Failure, Json, Routes, SharedRoutes, operations};
 use plinth_types::Epoch;
-use tokio::time::timeout;
 use tracing::Span;
 
 use crate::driver::{Event, Handle, Reply};
 use crate::refusal::Refusal;
 use crate::reservations::Reservations;
 use crate::transaction::Transaction;
-
-/// The longest wait for a version to be committed.
-const COMMIT_WAIT: Duration = Duration::from_secs(1);
 
 /// How a commit may fail.
 const COMMIT_REFUSALS: &[ErrorCode] = &[
@@ -79,10 +73,10 @@ fn routes() -> Routes<Shared> {
         service: linked_json(commit_proxy::READ_VERSION, read_version)
             .fails(FENCED)
             .fails(&[ErrorCode::Overloaded, ErrorCode::PeerUnavailable]);
-        /// Waits up to a second until this proxy knows a version to be committed, and returns the newest such version.
-        service: linked_json(commit_proxy::AWAIT_COMMIT, await_commit)
+        /// Begins the empty batch that follows the last change now, if it is still due. On a link there is no response.
+        service: linked_json(commit_proxy::EMPTY_BATCH, empty_batch)
             .fails(FENCED)
-            .fails(&[ErrorCode::Overloaded, ErrorCode::PeerUnavailable]);
+            .fails(&[ErrorCode::PeerUnavailable]);
         /// Delays other commits that write some keys, for at most a second. Responds once the earlier ones are decided.
         service: json(RESERVE, reserve).fails(&[ErrorCode::Overloaded]);
         /// Ends a reservation, if it still exists.
@@ -151,13 +145,9 @@ async fn read_version(shared: Shared, request: ReadVersionRequest) -> Answer<Rea
     shared.handle.answer(|reply: Reply<_>| Event::ReadVersion(request, reply.into())).await
 }
 
-async fn await_commit(shared: Shared, request: CommittedRequest) -> Answer<CommittedVersion> {
-    let version = request.version;
-    let committed = shared.handle.answer(|reply| Event::AwaitCommit(request, reply));
-    timeout(COMMIT_WAIT, committed).await.map_err(|_| {
-        let detail = format!("version {version} is not known to be committed");
-        Failure::new(ErrorCode::NotReady, detail)
-    })?
+async fn empty_batch(shared: Shared, request: EmptyBatchRequest) -> Answer<Nothing> {
+    shared.handle.ask(|reply| Event::EmptyBatch(request.epoch, reply)).await?;
+    Ok(Json(Nothing {}))
 }
 
 async fn rate(shared: Shared, rate: Rate) -> Answer<RateAnswer> {

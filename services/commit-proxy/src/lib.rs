@@ -16,7 +16,8 @@
 //! | Every resolver accepts the transaction. Its mutations go by tag into an entry for each log, with the known committed version 5,200. | `machine::batch`, `by_tag` |
 //! | The entries are pushed. A and B sync theirs, which is a quorum of every tag, so the batch is committed. The push to C stays in flight. | `quorum`, `calls` |
 //! | The proxy reports 5,300 to the sequencer, and only then responds to the client. The only proxy reports about once a second. | `machine::progress` |
-//! | The next batch announces to the logs that 5,300 is committed. If none follows within 3 ms, an empty one does. Watches do not wait for it, because their gateway asks the proxy. | `machine::progress`, `commit_waits` |
+//! | Each log gets a one-way *notice* that 5,300 is committed, unless the next batch is about to carry that version. Watchers wait for it. | `quorum`, `calls` |
+//! | Logs keep a notice only in memory. If no batch follows within 100 ms, an empty one *announces* the commit, so that they store it. | `machine::progress` |
 //! | Once 8 MiB or 256 pushes are in flight to C, or one has timed out, C is skipped. The proxy keeps only the newest entry for it. | `quorum` |
 //! | C recovers and gets that entry. It notices the gap, and fills it from A or B. | `quorum` |
 //!
@@ -39,7 +40,7 @@
 //! | modules | own |
 //! |---|---|
 //! | `http`; `reservations`, `pacing` | the endpoints; the reservations that let a transaction on a hot key commit |
-//! | `driver`, `calls`, `commit_waits`, `faults` | the task, the calls in flight and the waiting callers; deliberate faults |
+//! | `driver`, `calls`, `faults` | the task, the calls in flight and the waiting callers; deliberate faults |
 //! | `quorum` | `Quorum`: each log's progress, and the pushed batches that are not committed yet |
 //! | `machine` | [`CommitProxy`]: the epoch's fence. It connects the owners in the next row |
 //! | `machine::*` | `Admission`: held commits; `Batches`: admitted ones; `VersionSource`: reserved versions; `CommitProgress`: the known committed version, and the order of the others; `ReadRounds`: requests for read versions |
@@ -52,6 +53,7 @@
 //!
 //! - A client is told of a commit only after a quorum of every tag's logs has synced it, including tags that it does not write (4).
 //! - Every read version that is requested afterwards includes that commit, and a replaced proxy serves none (8).
+//! - The logs are told of a commit no earlier than its clients, because watchers and flushes rely on that (4, 7, 8).
 //! - No mutation of a transaction that a resolver refused is pushed.
 //! - If the epoch ends while a log may have a batch, its clients get `commit_unknown_result`, never a conflict or another refusal.
 //! - Read versions and the system transaction never wait for admission.
@@ -59,7 +61,6 @@
 mod by_tag;
 mod calls;
 mod command;
-mod commit_waits;
 mod config;
 mod driver;
 mod faults;

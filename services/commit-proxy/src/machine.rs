@@ -10,7 +10,7 @@
 //! | [`versioned`](CommitProxy::versioned) | the sequencer has responded | ask the resolvers for conflicts |
 //! | [`resolved`](CommitProxy::resolved) | every resolver has responded | push the accepted transactions to the logs |
 //! | [`logged`](CommitProxy::logged) | a quorum of every tag has synced the batch | report the version to the sequencer |
-//! | [`reported`](CommitProxy::reported) | the sequencer knows the version | respond to the clients |
+//! | [`reported`](CommitProxy::reported) | the sequencer knows the version | respond to the clients; the logs then get the [`notice`](CommitProxy::notice) |
 //! | [`failed`](CommitProxy::failed) | any of these cannot happen | fail every client and exit, which begins a recovery |
 //!
 //! A response may arrive after its epoch has ended. Its batch is then unknown, and the response is ignored.
@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plinth_api::commit_proxy::{Assignment, Opening, Rate, RateAnswer, Status};
+use plinth_api::log::CommitNotice;
 use plinth_api::resolver::Verdict;
 use plinth_api::sequencer::{CommitVersion, LatestCommit};
 use plinth_api::{Acceptance, EpochFence, FenceError};
@@ -244,8 +245,8 @@ impl CommitProxy {
         let mut commands = Vec::new();
         let Some(served) = &mut self.served else { return commands };
 
-        let linger_until = self.now + self.limits.linger;
-        let finished = served.batches.finish(batch, &served.members, linger_until, &mut commands);
+        let (now, linger) = (self.now, self.limits.linger);
+        let finished = served.batches.finish(batch, &served.members, now, linger, &mut commands);
         let Some(version) = finished else { return commands };
 
         served.progress.record_committed(version);
@@ -333,14 +334,24 @@ impl CommitProxy {
         times.into_iter().flatten().min()
     }
 
-    /// Returns the newest version that this proxy knows to be committed. Every later read version is at least as high.
-    ///
-    /// The logs need not confirm the epoch for this, because a commit survives every recovery.
+    /// Returns the notice that every log should have by now. There is none while a batch is about to carry its version.
+    #[must_use]
+    pub fn notice(&self) -> Option<CommitNotice> {
+        let served = self.served.as_ref()?;
+        if served.batches.is_about_to_push() {
+            return None;
+        }
+        let version = served.progress.committed_change();
+        Some(CommitNotice { epoch: served.members.epoch, version })
+    }
+
+    /// Lets the next [`CommitProxy::tick`] begin the empty batch that follows the last change, if that is still due.
     ///
     /// # Errors
     /// The proxy does not serve this epoch, or is not open.
-    pub fn known_committed(&mut self, epoch: Epoch) -> Result<Version, Refusal> {
-        Ok(self.open_epoch(epoch)?.progress.known_committed())
+    pub fn hasten_announcement(&mut self, epoch: Epoch) -> Result<(), Refusal> {
+        self.open_epoch(epoch)?.progress.hasten_announcement();
+        Ok(())
     }
 
     /// Whether somebody still waits for a batch.

@@ -6,6 +6,9 @@
 //! A log is *skipped* while too much is in flight to it, or after a push to it has failed, unless the quorum needs it. The proxy
 //! then keeps only the newest skipped entry, and pushes it when the log may be able to take it. That entry reveals the gap, which
 //! the log fills from the other logs. A frozen log therefore costs the proxy a bounded amount of memory.
+//!
+//! A log hears of a commit from the next entry, or earlier from a *notice*. It has at most one notice in flight, and gets none
+//! while it is skipped.
 
 pub(crate) mod faults;
 
@@ -35,6 +38,14 @@ pub(crate) struct Push {
     bytes: usize,
 }
 
+/// A committed version on its way to a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Notice {
+    /// The log's position in the assignment.
+    pub(crate) log: usize,
+    pub(crate) version: Version,
+}
+
 #[derive(Debug, Default)]
 struct LogProgress {
     /// The log has synced everything up to here.
@@ -45,11 +56,18 @@ struct LogProgress {
     retry_at: Option<Duration>,
     /// The newest entry, if it is neither in flight nor acknowledged.
     unsent: Option<Entry>,
+    /// The newest committed version that the log was sent, in a notice or with an entry.
+    notified: Version,
+    is_notice_in_flight: bool,
 }
 
 impl LogProgress {
     const fn has_capacity(&self) -> bool {
         self.pushes < MAX_PUSHES && self.bytes < MAX_BYTES
+    }
+
+    const fn is_skipped(&self) -> bool {
+        self.retry_at.is_some() || !self.has_capacity()
     }
 
     /// Returns when the unsent entry may be pushed, unless that depends on a response.
@@ -68,6 +86,7 @@ impl LogProgress {
         let bytes = mutations.map(plinth_types::Mutation::size).sum();
         self.pushes += 1;
         self.bytes += bytes;
+        self.notified = self.notified.max(entry.known_committed);
         Push { log, entry, bytes }
     }
 }
@@ -155,8 +174,7 @@ impl Quorum {
         self.newest = self.newest.max(version);
 
         // Skip the logs that have failed or are congested. If the others are no quorum, the batch needs them all the same.
-        let mut is_awaited: Vec<bool> =
-            self.logs.iter().map(|log| log.retry_at.is_none() && log.has_capacity()).collect();
+        let mut is_awaited: Vec<bool> = self.logs.iter().map(|log| !log.is_skipped()).collect();
         if !self.quorums.cover_every_tag(|log| is_awaited[log]) {
             is_awaited.fill(true);
         }
@@ -226,6 +244,25 @@ impl Quorum {
             return None;
         }
         Some(oldest.remove().batch)
+    }
+
+    /// Returns the notices to begin, for the logs that have not been sent a committed version. [`Quorum::notice_ended`]
+    /// follows each.
+    pub(crate) fn notices(&mut self, version: Version) -> Vec<Notice> {
+        let mut notices = Vec::new();
+        for (index, log) in self.logs.iter_mut().enumerate() {
+            if log.notified < version && !log.is_notice_in_flight && !log.is_skipped() {
+                log.notified = version;
+                log.is_notice_in_flight = true;
+                notices.push(Notice { log: index, version });
+            }
+        }
+        notices
+    }
+
+    /// Records that a notice has left or failed.
+    pub(crate) fn notice_ended(&mut self, log: usize) {
+        self.logs[log].is_notice_in_flight = false;
     }
 
     /// Returns the time at which [`Quorum::retries`] has something to push.

@@ -16,9 +16,9 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use plinth_api::log::{
-    Assignment, CatchUpPage, CatchUpRequest, Entry, KeepRequest, Kept, LockAnswer, LockRequest,
-    PopRequest, ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop,
-    SharedPopAnswer, SharedPull, SharedPullAnswer, Status, SyncTimes,
+    Assignment, CatchUpPage, CatchUpRequest, CommitNotice, Entry, KeepRequest, Kept, LockAnswer,
+    LockRequest, PopRequest, ProbeAnswer, ProbeRequest, PullAnswer, PullQuery, PushAnswer,
+    SharedPop, SharedPopAnswer, SharedPull, SharedPullAnswer, Status, SyncTimes,
 };
 use plinth_api::loss::KnownCommit;
 use plinth_api::{ErrorCode, Nothing, Problem};
@@ -55,6 +55,7 @@ pub(crate) enum Command {
     Lock(LockRequest, Reply<LockAnswer>),
     Assign(Assignment, Reply<Nothing>),
     Push(Entry, Span, Reply<PushAnswer>),
+    CommitNotice(CommitNotice, Reply<Nothing>),
     Pull(PullQuery, Reply<PullAnswer>),
     SharedPull(SharedPull, Reply<SharedPullAnswer>),
     SharedPop(SharedPop, Reply<SharedPopAnswer>),
@@ -77,6 +78,7 @@ impl Command {
             Command::Kept(reply) => answer(reply, kept.ok_or_else(|| refusal.clone())),
             Command::Lock(_, reply) => answer(reply, Err(refusal.clone())),
             Command::Assign(_, reply)
+            | Command::CommitNotice(_, reply)
             | Command::Pop(_, reply)
             | Command::Confirm(_, reply)
             | Command::LearnCommit(_, reply)
@@ -133,8 +135,8 @@ pub(crate) struct Driver {
     pulls: Vec<WaitingPull>,
     shared_pulls: Vec<WaitingSharedPull>,
     disk_reads: FuturesUnordered<BoxFuture<'static, DiskRead>>,
-    /// The newest version that the waiting pulls were offered.
-    offered: Version,
+    /// The readable and the known committed version that the waiting pulls were last offered.
+    offered: (Version, Version),
     catching_up: CatchingUp,
     page_reads: FuturesUnordered<BoxFuture<'static, PageRead>>,
     /// By the sequence of the rows that must be written before.
@@ -185,7 +187,7 @@ impl Driver {
             full: false,
             recent_sync_ms: VecDeque::new(),
             disk_reads: FuturesUnordered::new(),
-            offered: Version::ZERO,
+            offered: (Version::ZERO, Version::ZERO),
             catching_up: CatchingUp::default(),
             page_reads: FuturesUnordered::new(),
             damage: None,
@@ -216,7 +218,7 @@ impl Driver {
             if let Err(exit) = self.begin_write() {
                 return Ok(exit);
             }
-            if self.offered != self.machine.readable() {
+            if self.offered != self.offer() {
                 self.wake_pulls();
             }
             self.begin_catch_up_if_needed();
@@ -258,6 +260,9 @@ impl Driver {
             Command::Lock(request, reply) => self.lock(request, reply),
             Command::Assign(assignment, reply) => self.assign(assignment, reply),
             Command::Push(entry, span, reply) => self.push(entry, span, reply),
+            Command::CommitNotice(notice, reply) => {
+                answer(reply, self.machine.take_notice(notice).map(|()| Nothing {}));
+            }
             Command::Pull(query, reply) => self.pull(query, reply),
             Command::SharedPull(request, reply) => self.shared_pull(request, reply),
             Command::SharedPop(request, reply) => {

@@ -2,9 +2,10 @@
 
 use axum::extract::State;
 use plinth_api::log::{
-    self, Assignment, CatchUpPage, CatchUpRequest, ConfirmQuery, Entry, KeepDeltaRequest,
-    KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, ProbeAnswer, ProbeRequest, PullAnswer,
-    PullQuery, PushAnswer, SharedPop, SharedPopAnswer, SharedPull, SharedPullAnswer, Status,
+    self, Assignment, CatchUpPage, CatchUpRequest, CommitNotice, ConfirmQuery, Entry,
+    KeepDeltaRequest, KeepRequest, Kept, LockAnswer, LockRequest, PopRequest, ProbeAnswer,
+    ProbeRequest, PullAnswer, PullQuery, PushAnswer, SharedPop, SharedPopAnswer, SharedPull,
+    SharedPullAnswer, Status,
 };
 use plinth_api::loss::{KNOWN_COMMIT, KnownCommit};
 use plinth_api::{ErrorCode, Nothing};
@@ -44,6 +45,10 @@ fn routes() -> Routes<Handle> {
             .fails(FENCED)
             .fails(WRITE)
             .fails(&[ErrorCode::Overloaded]);
+        /// Tells the log, in memory only, that a version is committed. On a link there is no response.
+        service: linked_json(log::COMMIT_NOTICE, commit_notice)
+            .fails(FENCED)
+            .fails(&[ErrorCode::Damaged]);
         /// Returns a tag's entries after a version, and waits if there are none.
         service: linked_query(log::PULL, pull).fails(FENCED).fails(PULL);
         /// Answers the pulls of several shards together, as soon as one of them has something new.
@@ -97,6 +102,10 @@ async fn push(handle: Handle, entry: Entry) -> Answer<PushAnswer> {
     let span = Span::current();
     plinth_telemetry::record_version(&span, entry.version.0);
     handle.answer(|reply| Command::Push(entry, span, reply)).await
+}
+
+async fn commit_notice(handle: Handle, notice: CommitNotice) -> Answer<Nothing> {
+    handle.answer(|reply| Command::CommitNotice(notice, reply)).await
 }
 
 async fn pull(handle: Handle, query: PullQuery) -> Answer<PullAnswer> {

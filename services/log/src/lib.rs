@@ -11,7 +11,7 @@
 //! | A proxy pushes the batch with version 20, which names 10 as its predecessor. A ends at 10 and appends it. A batch that arrives early waits in memory. | `machine::pushes` |
 //! | The storages that wait in a pull get their tag's mutations. If commits wait for all logs, this comes after the sync. | `machine::pulls`, `driver::pulls` |
 //! | A syncs the entry and responds. Pushes that arrive during one write share the next. | `driver`, `records` |
-//! | B has responded too, so the batch is committed. The next push carries 20 as the known committed version. The storages may now flush the batch, and the log may *spill* it from memory. | `state::positions`, `state::entries` |
+//! | B has responded too, so the batch is committed. The proxy reports that in a notice, which stays in memory, and with its next push, which is stored. The waiting pulls return, so watchers get the batch. The storages may now flush it, and the log may *spill* it from memory. | `machine::pushes`, `state::positions`, `state::entries` |
 //! | Each storage *pops* version 20 after its flush. Once all members of the tag's team have, the log drops the tag's data, even if older data of other tags is still needed. | `machine::pops`, `machine::compaction` |
 //!
 //! # A gap

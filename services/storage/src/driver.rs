@@ -192,7 +192,6 @@ impl Driver {
             Command::FilteredChanges(it, reply) => {
                 self.feed.subscribe(shards, it.changes, Some(it.filter), reply)
             }
-            Command::AppliedChanges(it, reply) => self.feed.subscribe_applied(shards, it, reply),
             Command::AwaitKey(wait, reply) => self.feed.await_key(shards, wait, reply),
             Command::Keep(request, reply) => self.kept_config.keep(shards, *request, reply),
             Command::Kept(reply) => respond(reply, self.kept_config.read()),

@@ -11,9 +11,9 @@
 //! | step | part | applied | known committed | durable |
 //! |---|---|---|---|---|
 //! | A pull returns entry 110. The old row is read, so that the window has `a` = 1 before 110 and `a` = 2 from then on. Reads at 110 are served: a client has that read version only if it is committed. | `ingest`, `read` | 110 | 100 | 100 |
-//! | The next pull, at most 25 ms later, returns entry 120, which reports 110 as committed. Watchers get the change, and a flush is scheduled. | `ingest`, `feed` | 120 | 110 | 100 |
-//! | After 250 ms, one synced write stores the new row, the change with the old row for the history, and the position 110. | `flush` | 120 | 110 | 110 |
-//! | Each log that holds the tag is told that this storage no longer needs 110. | `ingest` | 120 | 110 | 110 |
+//! | The next pull waits until the log hears that 110 is committed. Watchers get the change, and a flush is scheduled. If nobody reads or watches, the puller then pauses for 25 ms. | `ingest`, `feed` | 110 | 110 | 100 |
+//! | After 250 ms, one synced write stores the new row, the change with the old row for the history, and the position 110. | `flush` | 110 | 110 | 110 |
+//! | Each log that holds the tag is told that this storage no longer needs 110. | `ingest` | 110 | 110 | 110 |
 //! | Once 110 is older than the window, about 5 s, `a` leaves memory. Reads at 100 then come from the history, until that expires. | [`stream`](shard::stream), `retention` | | | |
 //!
 //! After a crash before the synced write, the storage pulls again from 100. A recovery between the first two steps drops

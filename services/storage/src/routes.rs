@@ -75,9 +75,8 @@ fn routes() -> Routes<Handle> {
             .fails(FENCED)
             .fails(READ)
             .fails(&[ErrorCode::HistoryGone]);
-        /// As `/v1/row_changes`, but the response may reach beyond the known committed version. Use it only up to a version that a
-        /// commit proxy of the request's epoch reports as committed.
-        service: linked_json(storage::APPLIED_CHANGES, feed::applied_changes)
+        /// As `/v1/row_changes` with `is_prompt`. Gateways of release 0.5.0 use this path during a rolling upgrade.
+        service: json(storage::APPLIED_CHANGES, feed::applied_changes)
             .fails(FENCED)
             .fails(READ)
             .fails(&[ErrorCode::HistoryGone]);

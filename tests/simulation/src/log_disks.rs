@@ -2,7 +2,7 @@
 //!
 //! | when | check |
 //! |---|---|
-//! | a user's put is acknowledged, or a log writes an entry with a known committed version | [`acknowledged_is_synced`] |
+//! | a user's put is acknowledged, or a log writes a known committed version from an entry or a notice | [`acknowledged_is_synced`] |
 //! | the first log begins to keep a new layout, just after that was recorded | [`recovered_is_synced`] |
 //! | a log begins to keep any configuration | [`copies_are_apart`] |
 //! | a log has written anything, or has opened its store | [`logs_share_one_history`] |
@@ -159,6 +159,7 @@ impl Observations {
         for row in rows {
             match row {
                 Row::Entry(entry) => self.acknowledged(entry.known_committed),
+                Row::State(state) => self.acknowledged(state.known_committed),
                 Row::Config(bytes) => match decode_stored::<Recorded>(bytes) {
                     Ok(recorded) => self.recorded(recorded),
                     Err(error) => self.note(UNREADABLE, Some(error.to_string())),

@@ -268,6 +268,10 @@ fn switch_on_at_random(world: &Simulation, setup: &Setup) {
     if world.random("groups").next_u64().is_multiple_of(3) {
         world.faults().switch_on("client.groups_eagerly", When::Always);
     }
+    // A lost notice of a commit must only delay its events.
+    if world.random("notices").next_u64().is_multiple_of(4) {
+        world.faults().switch_on("commit_proxy.loses_notices", When::OneIn(2));
+    }
     // The users renew one lease at a time, which would never make a batch. Some renewals still take the other path.
     world.faults().switch_on("leases.batch_lone_renewals", When::OneIn(2));
 }

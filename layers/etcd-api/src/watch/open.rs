@@ -282,6 +282,7 @@ async fn quiet_revision(
     }
 
     // A commit is always followed by another batch, which is empty if nobody writes.
+    scoped.hasten_next_version().await;
     let mut later = scoped.read_version().await?;
     while later <= latest {
         sleep(NEXT_BATCH_POLL).await;

@@ -201,6 +201,7 @@ pub const READ_RANGE_ROWS: Endpoint<RangeRowsRequest, RangeRows> =
 /// `POST /v1/row_changes`.
 pub const ROW_CHANGES: Endpoint<ChangesRequest, RowChanges> =
     Endpoint::linked_post("/v1/row_changes");
-/// `POST /v1/applied_changes`: also the changes that may not be committed.
+/// `POST /v1/applied_changes`: the path at which gateways of release 0.5.0 ask for [`ROW_CHANGES`] during an upgrade. Never call
+/// it: a storage of that release responds with changes that may not be committed.
 pub const APPLIED_CHANGES: Endpoint<ChangesRequest, RowChanges> =
-    Endpoint::linked_post("/v1/applied_changes");
+    Endpoint::post("/v1/applied_changes");

@@ -6,30 +6,25 @@
 //! Every request carries a recent read version. A replica that has no changes and does not reach that version is behind,
 //! so another one is asked. This keeps invariant 15 when a storage responds but no longer follows the logs. One that
 //! does not respond at all is found by the probes of `replicas`.
-//!
-//! A storage applies a batch before it learns that the batch is committed. With [`Witness::Proxy`], the feed fetches the
-//! changes then, and holds them until a commit proxy has confirmed them. Both must be of one epoch: a later epoch's versions
-//! are higher than those that its recovery has discarded.
 
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use plinth_api::commit_proxy::AWAIT_COMMIT;
-use plinth_api::sequencer::CommittedRequest;
+use plinth_api::commit_proxy::{EMPTY_BATCH, EmptyBatchRequest};
 use plinth_api::storage::{
-    APPLIED_CHANGES, ChangeFilter, ChangesRequest, FILTERED_CHANGES, FilteredChangesRequest,
-    ROW_CHANGES, RowChanges,
+    ChangeFilter, ChangesRequest, FILTERED_CHANGES, FilteredChangesRequest, ROW_CHANGES, RowChanges,
 };
 use plinth_api::{CallError, ErrorCode, Problem, Target};
 use plinth_system_config::Service;
 use plinth_types::{KeyRange, Pid, Tag, VERSIONS_PER_SECOND, Version};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use crate::attempts::{Attempt, Attempts, Deadline};
+use crate::attempts::{Attempt, Attempts, Deadline, PEER};
 use crate::env::Env;
 use crate::error::ClientError;
 use crate::faults;
@@ -51,17 +46,6 @@ const GRACE: Duration = Duration::from_millis(1_500);
 const TOLERATED_LAG: u64 = VERSIONS_PER_SECOND / 5;
 /// The age up to which a cached read version spares a waiting call the request for a new one.
 const CACHED_AGE: Duration = Duration::from_secs(1);
-/// The longest wait for a proxy's confirmation. Earlier changes in the same response wait too, although they are committed.
-const CONFIRMATION: Duration = Duration::from_millis(500);
-
-/// The source of the knowledge that changes are committed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Witness {
-    /// The storage that sends them, which learns of a commit with the next batch.
-    Storage,
-    /// A commit proxy, which costs a request but knows at once.
-    Proxy,
-}
 
 /// Fetches the changes of ranges.
 pub(crate) struct ChangeFeed {
@@ -75,20 +59,20 @@ impl ChangeFeed {
         ChangeFeed { env: env.clone(), versions: versions.clone(), replicas: Arc::clone(replicas) }
     }
 
-    /// Returns the committed changes of ranges after a version, and waits up to `wait` for the first.
+    /// Returns the committed changes of ranges after a version, and waits up to `wait` for the first. With `is_prompt`, a large
+    /// deletion in the ranges ends that wait.
     pub(crate) async fn changes(
         &self,
         ranges: &[KeyRange],
         after: Version,
         wait: Duration,
         within: Duration,
-        mut witness: Witness,
+        is_prompt: bool,
         filter: Option<ChangeFilter>,
     ) -> Result<RowChanges, ClientError> {
         let deadline = Deadline::after(wait + within);
         let mut attempts = Attempts::new(&self.env.followed, deadline);
         let mut position = after;
-        let is_prompt = witness == Witness::Proxy;
         loop {
             let (topology, left) = attempts.next().await?;
             check_origin(&topology, after)?;
@@ -106,7 +90,7 @@ impl ChangeFeed {
                 topology: &topology,
                 after: position,
                 read_version,
-                witness,
+                is_prompt,
                 filter,
                 deadline: Deadline::after(deadline.left().min(wait + within)),
             };
@@ -114,20 +98,12 @@ impl ChangeFeed {
             let over = news.wait_for(|newest| {
                 newest.as_ref().is_some_and(|newest| newest.epoch() > topology.epoch())
             });
-            let mut answer = tokio::select! {
+            let answer = tokio::select! {
                 biased;
                 answer = poll.run(ranges, wait).boxed() => answer?,
                 // A storage that has not heard of the epoch might keep waiting in the last one.
                 _ = over => continue,
             };
-
-            if let (Witness::Proxy, Attempt::Done(applied)) = (witness, &mut answer) {
-                let Some(committed) = poll.confirm(applied, wait).boxed().await else {
-                    witness = Witness::Storage;
-                    continue;
-                };
-                applied.version = applied.version.min(committed);
-            }
 
             match answer {
                 // The ranges may have met a large deletion, which the caller can perhaps leave out.
@@ -150,6 +126,23 @@ impl ChangeFeed {
                 Attempt::Again(why) => attempts.failed(why),
             }
         }
+    }
+
+    /// Asks every commit proxy for the empty batch that follows its last change. A failure only leaves that batch to its timer.
+    pub(crate) async fn hasten_empty_batch(&self) {
+        let Some(topology) = self.env.topology() else { return };
+        let epoch = topology.epoch();
+        let (peers, request) = (&self.env.peers, &EmptyBatchRequest { epoch });
+
+        let mut calls = Vec::new();
+        for proxy in &topology.live.config.layout.commit_proxies {
+            let Service::Up(pid) = proxy else { continue };
+            let target = Target::from(pid);
+            calls.push(async move {
+                let _ = peers.call(&target, &EMPTY_BATCH, request, Some(epoch), PEER).await;
+            });
+        }
+        join_all(calls).await;
     }
 
     /// Returns the read version for a request for changes, and refuses a position beyond it.
@@ -181,7 +174,7 @@ struct Poll<'a> {
     after: Version,
     /// The version that shards without changes are to reach.
     read_version: Version,
-    witness: Witness,
+    is_prompt: bool,
     filter: Option<ChangeFilter>,
     /// The time at which late responses are given up.
     deadline: Deadline,
@@ -192,44 +185,6 @@ type Outcome = Result<Attempt<RowChanges>, ClientError>;
 type Parts = BTreeMap<Tag, Vec<KeyRange>>;
 
 impl Poll<'_> {
-    /// Returns a committed version that covers the changes of a response, or its version if it has none.
-    async fn confirm(self, applied: &RowChanges, wait: Duration) -> Option<Version> {
-        let (feed, epoch) = (self.feed, self.topology.epoch());
-
-        // A caller that does not wait needs only the read version, and must not be held up by other keys' commits.
-        let quiet =
-            if wait.is_zero() { applied.version.min(self.read_version) } else { applied.version };
-        let version = applied.changes.last().map_or(quiet, |change| change.version);
-        if feed.env.runtime.fault("client.feed_unconfirmed") {
-            return Some(applied.version);
-        }
-
-        // The poll's read version proves nothing, because it may come from a later epoch.
-        let seen = feed.versions.recent(epoch, Duration::MAX).unwrap_or_default();
-        if version <= seen.max(self.after) {
-            return Some(seen.max(self.after));
-        }
-
-        // Only the proxy that has sent a batch learns of its commit.
-        let request = &CommittedRequest { epoch, version };
-        let mut calls = FuturesUnordered::new();
-        for proxy in &self.topology.live.config.layout.commit_proxies {
-            let Service::Up(pid) = proxy else { continue };
-            let target = Target::from(pid);
-            // The call is dropped before its own time limit, which could close a link that commits are using.
-            calls.push(async move {
-                feed.env.peers.call(&target, &AWAIT_COMMIT, request, Some(epoch), POLL).await
-            });
-        }
-
-        let deadline = Deadline::after(CONFIRMATION);
-        loop {
-            if let Ok(committed) = timeout(deadline.left(), calls.next()).await.ok()?? {
-                return Some(committed.version);
-            }
-        }
-    }
-
     async fn run(self, ranges: &[KeyRange], wait: Duration) -> Outcome {
         let mut parts = Parts::new();
         for (part, tag) in
@@ -419,15 +374,20 @@ impl Poll<'_> {
         ranges: &[KeyRange],
         wait: Duration,
     ) -> Result<RowChanges, CallError> {
-        let Poll { after, read_version, .. } = self;
+        let Poll { after, read_version, is_prompt, .. } = self;
         let (epoch, target) = (self.topology.epoch(), Target::from(replica));
         let wait_ms = u64::try_from(wait.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
-        let request =
-            ChangesRequest { epoch, ranges: ranges.to_vec(), after, read_version, wait_ms };
+        let request = ChangesRequest {
+            epoch,
+            ranges: ranges.to_vec(),
+            after,
+            read_version,
+            wait_ms,
+            is_prompt,
+        };
 
         let (peers, limit) = (&self.feed.env.peers, self.deadline.left().max(wait + GRACE));
-        let endpoint = if self.witness == Witness::Proxy { APPLIED_CHANGES } else { ROW_CHANGES };
-        let result = peers.call(&target, &endpoint, &request, Some(epoch), limit).await;
+        let result = peers.call(&target, &ROW_CHANGES, &request, Some(epoch), limit).await;
 
         // The filter matters only for expired changes, and the ordinary request has no field for it.
         let is_gone = result.as_ref().is_err_and(|it| it.code() == Some(ErrorCode::HistoryGone));

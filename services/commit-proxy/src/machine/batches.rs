@@ -3,8 +3,9 @@
 //! A lone transaction goes at once. While a batch is in flight, the next one collects. That one begins beside the first only if
 //! it is full or has waited for `batch_wait`, and only once the first has been pushed.
 //!
-//! Much of a commit's cost is paid once for each batch. The clients of a batch tend to write again as soon as they have their
-//! responses, so after a large batch the next one waits up to `linger` for them.
+//! Much of a commit's cost is paid once for each batch, so the next batch *lingers* while writers overlap. It waits until it has
+//! as many transactions as were here when the last one ended, in that batch or behind it. A lone client therefore never waits.
+//! Clients that write back to back fall into step, and their batch begins when the last of them has returned.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,8 +19,11 @@ use crate::command::{Command, Ticket, Work};
 use crate::refusal::Refusal;
 use crate::transaction::Transaction;
 
-/// A smaller batch makes the next one wait for nothing. With few writers the wait would cost more than it saves.
-const LINGER_TRANSACTIONS: usize = 8;
+/// A batch lingers for at most this many times the duration of the last one. The writers that it expects may never come, and
+/// the wait must stay in proportion to the work that it could save.
+const LINGER_FACTOR: u32 = 2;
+/// A larger batch takes so long to reach the logs that the notice of the last commit does not wait for it.
+const PROMPT_BYTES: usize = 64 << 10;
 
 /// The next batch begins once this many transactions wait, or at this time.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +42,8 @@ pub(super) struct Batches {
     /// When the first waiting transaction arrived or the last batch took some, whichever is later.
     waiting_since: Duration,
     in_flight: BTreeMap<Work, Batch>,
+    /// When the last batch with transactions began.
+    last_began: Duration,
     /// Set while the next batch waits for the clients of the last one.
     linger: Option<Linger>,
     /// The transactions that have begun with their commit, without a read version.
@@ -89,7 +95,11 @@ impl Batches {
         self.waiting_bytes -= bytes;
         self.waiting_members -= members;
         self.waiting_since = now;
-        (!taken.is_empty()).then(|| Batch::new(taken))
+        if taken.is_empty() {
+            return None;
+        }
+        self.last_began = now;
+        Some(Batch::new(taken))
     }
 
     /// Returns true if the batches in flight allow another one. An empty batch delays nothing.
@@ -119,22 +129,23 @@ impl Batches {
         self.in_flight.get_mut(&id)
     }
 
-    /// Ends a logged batch, and responds to its clients. The next batch may wait for them until `linger_until`. Returns the
+    /// Ends a logged batch, and responds to its clients. The next batch may wait for them for up to `linger`. Returns the
     /// batch's version if it was in flight.
     pub(super) fn finish(
         &mut self,
         id: Work,
         members: &Assignment,
-        linger_until: Duration,
+        now: Duration,
+        linger: Duration,
         commands: &mut Vec<Command>,
     ) -> Option<Version> {
         let batch = self.in_flight.remove(&id)?;
 
         // Several proxies already collect while their batches wait for each other's.
-        if batch.len() >= LINGER_TRANSACTIONS && self.in_flight.is_empty() && members.is_only_proxy
-        {
+        if !batch.is_empty() && self.in_flight.is_empty() && members.is_only_proxy {
             let transactions = self.waiting_members + batch.len();
-            self.linger = Some(Linger { transactions, until: linger_until });
+            let until = now + linger.min(LINGER_FACTOR * now.saturating_sub(self.last_began));
+            self.linger = Some(Linger { transactions, until });
         }
 
         let (version, committed) = batch.respond(commands);
@@ -163,6 +174,11 @@ impl Batches {
 
     pub(super) fn is_in_flight(&self, id: Work) -> bool {
         self.in_flight.contains_key(&id)
+    }
+
+    /// Returns true if a small batch has begun, and will be pushed once it is resolved.
+    pub(super) fn is_about_to_push(&self) -> bool {
+        self.in_flight.values().any(|batch| !batch.is_pushed() && batch.bytes() <= PROMPT_BYTES)
     }
 
     pub(super) fn is_idle(&self) -> bool {

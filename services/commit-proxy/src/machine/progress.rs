@@ -36,7 +36,8 @@ pub(super) struct CommitProgress {
     logged: Version,
     /// The newest batch whose clients have their responses. Every new read version is at least this one.
     known_committed: Version,
-    /// The value of `known_committed` that the logs were last sent, or that an empty batch is about to send.
+    /// The value of `known_committed` that the last batch has carried to the logs' disks, or that an empty one is about to.
+    /// Notices do not count, because a log that restarts forgets them.
     announced: Version,
     /// The newest logged batch that changes something.
     newest_change: Version,
@@ -44,7 +45,7 @@ pub(super) struct CommitProgress {
     reported: Version,
     /// When the proxy became idle with a change that no batch has announced to the logs.
     unannounced_since: Option<Duration>,
-    /// True from the system transaction's commit until the next empty batch. The director waits for that announcement.
+    /// True if the pending announcement must not wait, as that of the system transaction.
     is_urgent: bool,
     /// The last change of a user's key among this proxy's batches. With several proxies, only the sequencer knows the epoch's.
     changes: ChangeTracker,
@@ -67,6 +68,17 @@ impl CommitProgress {
 
     pub(super) const fn known_committed(&self) -> Version {
         self.known_committed
+    }
+
+    /// Returns a committed version that covers every change whose clients have their responses. Nobody waits to hear of a later
+    /// batch, and the storages would flush its version for nothing.
+    pub(super) fn committed_change(&self) -> Version {
+        self.newest_change.min(self.known_committed)
+    }
+
+    /// Ends the wait of the pending announcement, if there is one.
+    pub(super) fn hasten_announcement(&mut self) {
+        self.is_urgent |= self.newest_change > self.announced;
     }
 
     /// Returns the read version of an epoch that has no other proxy.
@@ -120,7 +132,11 @@ impl CommitProgress {
         now: Duration,
         wait: Duration,
     ) -> bool {
-        if !is_idle || self.newest_change <= self.announced {
+        let is_announced = self.newest_change <= self.announced;
+        if is_announced {
+            self.is_urgent = false;
+        }
+        if !is_idle || is_announced {
             self.unannounced_since = None;
             return false;
         }

@@ -343,33 +343,98 @@ fn the_next_batch_collects_until_the_one_under_way_ends_or_takes_too_long() {
     assert!(play.commands.iter().all(|call| !matches!(call, Command::Begin { .. })));
 }
 
+/// Returns an epoch's only proxy, at the moment at which a first batch ends after `took`. The transactions from 1 to `others`
+/// have arrived meanwhile.
+fn after_first_batch(took: Duration, others: u64) -> Play {
+    let alone = Assignment { is_only_proxy: true, ..assignment(EPOCH) };
+    let mut play = Play::new(assigned(alone, Limits::default()));
+    play.proxy.open(&Opening { epoch: EPOCH, director: DIRECTOR }).unwrap();
+    (0..=others).for_each(|ticket| play.commit(ticket, set("a")));
+
+    play.proxy.set_time(took);
+    play.serve_all();
+    play
+}
+
 #[test]
-fn only_a_large_batch_makes_the_next_one_wait_for_its_clients() {
-    // The first transaction goes alone, and the others share the second batch.
-    let after_batch_of = |size: u64| {
-        let alone = Assignment { is_only_proxy: true, ..assignment(EPOCH) };
-        let mut play = Play::new(assigned(alone, Limits::default()));
-        play.proxy.open(&Opening { epoch: EPOCH, director: DIRECTOR }).unwrap();
-        (0..=size).for_each(|ticket| play.commit(ticket, set("a")));
-        play.serve_all();
-
-        play.commit(100, set("a"));
-        play
-    };
-    assert_eq!(tickets(&after_batch_of(7).call()), [100]);
-
-    let mut play = after_batch_of(8);
-    (101..107).for_each(|ticket| play.commit(ticket, set("a")));
-    assert!(play.commands.is_empty(), "one client has not returned");
-    play.commit(107, set("a"));
-    assert_eq!(tickets(&play.call()), Vec::from_iter(100..108));
-
-    let (mut play, linger) = (after_batch_of(8), Limits::default().linger);
-    assert_eq!(play.proxy.next_tick(), Some(linger));
-    play.proxy.set_time(linger);
-    let commands = play.proxy.tick();
-    play.take(commands);
+fn a_lone_client_never_lingers() {
+    let mut play = after_first_batch(Duration::from_millis(5), 0);
+    play.commit(100, set("a"));
     assert_eq!(tickets(&play.call()), [100]);
+}
+
+#[test]
+fn overlapping_writers_share_a_batch_that_waits_for_nobody_else() {
+    let mut play = after_first_batch(Duration::from_millis(5), 2);
+    assert_eq!(play.answers.len(), 1, "the others wait for the first client");
+    play.commit(3, set("a"));
+    let second = play.call();
+    assert_eq!(tickets(&second), [1, 2, 3]);
+
+    play.serve(second);
+    play.proxy.set_time(Duration::from_millis(10));
+    play.serve_all();
+    (4..6).for_each(|ticket| play.commit(ticket, set("a")));
+    assert!(play.commands.is_empty(), "one client has not returned");
+    play.commit(6, set("a"));
+    assert_eq!(tickets(&play.call()), [4, 5, 6]);
+}
+
+#[test]
+fn a_batch_lingers_briefly_and_in_proportion_to_the_last_one() {
+    for (took, lingers) in [(5_000, 2_000), (300, 600)] {
+        let mut play = after_first_batch(Duration::from_micros(took), 1);
+        let end = Duration::from_micros(took + lingers);
+        assert_eq!(play.proxy.next_tick(), Some(end));
+        assert_eq!(play.proxy.notice().unwrap().version, FIRST, "the notice does not linger");
+
+        play.proxy.set_time(end);
+        let commands = play.proxy.tick();
+        play.take(commands);
+        assert_eq!(tickets(&play.call()), [1]);
+    }
+}
+
+#[test]
+fn a_notice_follows_the_report_and_leaves_out_the_empty_batch() {
+    let mut play = Play::new(open());
+    play.commit(1, set("a"));
+    let report = play.serve_until(|command| matches!(command, Command::Report { .. }));
+    assert_eq!(play.proxy.notice().unwrap().version, RV, "the sequencer does not know yet");
+
+    play.serve(report);
+    assert_eq!(play.serve_all().len(), 1, "an empty batch follows");
+    assert_eq!(play.proxy.notice().unwrap().version, FIRST);
+}
+
+#[test]
+fn only_a_small_batch_takes_the_place_of_a_notice() {
+    for (bytes, notified) in [(1, None), (1 << 20, Some(FIRST))] {
+        let mut play = Play::new(assigned(assignment(EPOCH), Limits::default()));
+        play.proxy.open(&Opening { epoch: EPOCH, director: DIRECTOR }).unwrap();
+        play.commit(1, set("a"));
+        let report = play.serve_until(|command| matches!(command, Command::Report { .. }));
+        play.serve(report);
+
+        play.commit(2, Transaction { bytes, ..set("b") });
+        assert_eq!(play.proxy.notice().map(|notice| notice.version), notified);
+        assert_eq!(play.serve_all()[0].known_committed, FIRST);
+    }
+}
+
+#[test]
+fn a_caller_can_hasten_only_an_empty_batch_that_is_due() {
+    let mut play = after_first_batch(Duration::ZERO, 0);
+    for empty_batches in [1, 0] {
+        play.proxy.hasten_announcement(EPOCH).unwrap();
+        let commands = play.proxy.tick();
+        play.take(commands);
+        assert_eq!(play.serve_all().len(), empty_batches);
+    }
+
+    play.commit(1, set("a"));
+    assert_eq!(play.serve_all().len(), 1, "the next empty batch waits again");
+    assert!(play.proxy.hasten_announcement(EPOCH.next()).is_err());
 }
 
 #[test]

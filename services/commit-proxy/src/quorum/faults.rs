@@ -2,7 +2,7 @@
 
 use plinth_runtime::Runtime;
 
-use super::{Push, Quorum};
+use super::{Notice, Push, Quorum};
 use crate::command::Work;
 
 /// Pushes the newest batch to the logs that were skipped, however much is in flight to them.
@@ -18,6 +18,27 @@ pub(crate) fn on_pushes(runtime: &Runtime, quorum: &mut Quorum, pushes: &mut Vec
     }
     if let Some(pending) = quorum.pending.get_mut(&quorum.newest) {
         pending.is_awaited.fill(true);
+    }
+}
+
+/// Loses the notices, which must only delay, or tells a log that whatever it has synced is committed.
+pub(crate) fn on_notices(runtime: &Runtime, quorum: &mut Quorum, notices: &mut Vec<Notice>) {
+    if !notices.is_empty()
+        && (runtime.fault("commit_proxy.loses_notices")
+            || runtime.fault("commit_proxy.announces_nothing"))
+    {
+        notices.drain(..).for_each(|notice| quorum.notice_ended(notice.log));
+    }
+
+    let Some((&oldest, _)) = quorum.pending.first_key_value() else { return };
+    for (index, log) in quorum.logs.iter_mut().enumerate() {
+        if log.durable >= oldest
+            && log.notified < log.durable
+            && runtime.fault("commit_proxy.notifies_uncommitted")
+        {
+            log.notified = log.durable;
+            notices.push(Notice { log: index, version: log.durable });
+        }
     }
 }
 

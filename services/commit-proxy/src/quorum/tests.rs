@@ -91,6 +91,30 @@ fn with_failed_log() -> Logs {
 }
 
 #[test]
+fn a_log_gets_one_notice_at_a_time_and_none_while_it_is_skipped() {
+    fn notified(logs: &mut Logs, version: u64) -> Vec<usize> {
+        logs.quorum.notices(Version(version)).iter().map(|notice| notice.log).collect()
+    }
+
+    let mut logs = with_failed_log();
+    assert_eq!(notified(&mut logs, 1), [0, 1]);
+    logs.quorum.notice_ended(0);
+    assert_eq!(notified(&mut logs, 1).len(), 0, "a version is sent once");
+
+    logs.push(2);
+    assert_eq!(logs.acknowledge(&[0, 1], 2), [2]);
+    assert_eq!(notified(&mut logs, 2), [0]);
+    logs.quorum.notice_ended(1);
+    assert_eq!(notified(&mut logs, 2), [1]);
+
+    // The entry that the skipped log gets is older than the last commit.
+    logs.now += RETRY_PAUSE;
+    assert_eq!(logs.retry(), [(2, 2)]);
+    logs.acknowledge(&[2], 2);
+    assert_eq!(notified(&mut logs, 2), [2]);
+}
+
+#[test]
 fn a_batch_commits_once_at_a_majority() {
     let mut logs = Logs::new(THREE_LOGS, true);
     assert_eq!(logs.push(1), [0, 1, 2]);

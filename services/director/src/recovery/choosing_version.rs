@@ -5,7 +5,7 @@
 //!
 //! | version | meaning |
 //! |---|---|
-//! | `known_committed` | The newest that a locked log knows to be committed. Logs learn of a commit only from a later batch. |
+//! | `known_committed` | The newest that a locked log knows to be committed. A log that has restarted may have forgotten the last commit. |
 //! | `recovery` | The last that survives. Those above `known_committed` may have been acknowledged, so they are kept. |
 //! | `first` | The new epoch's first. No batch has a version between `recovery` and this one. |
 

@@ -167,8 +167,14 @@ impl Driver {
         self.wake_shared_pulls();
     }
 
+    /// Returns the versions whose advance ends the wait of a pull.
+    pub(super) fn offer(&self) -> (Version, Version) {
+        let readable = self.machine.readable();
+        (readable, self.machine.known_committed().min(readable))
+    }
+
     pub(super) fn wake_pulls(&mut self) {
-        self.offered = self.machine.readable();
+        self.offered = self.offer();
         for pull in std::mem::take(&mut self.pulls) {
             self.serve(pull, &Fetched::default());
         }

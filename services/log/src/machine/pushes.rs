@@ -1,9 +1,10 @@
-//! Pushes, which the log appends in the order of the chain `prev` → `version`.
+//! Pushes, which the log appends in the order of the chain `prev` → `version`, and the notices of their commits.
 //!
 //! The log never has a hole, apart from what it has dropped or skipped under invariant 9. Its durable version therefore acknowledges
 //! all earlier ones, and its end tells a recovery all that it holds.
 
-use plinth_api::log::Entry;
+use plinth_api::log::{CommitNotice, Entry};
+use plinth_types::Version;
 
 use super::Machine;
 use crate::refusal::Refusal;
@@ -13,6 +14,8 @@ const KEPT_WITHOUT_TAGS: usize = 1_000;
 
 /// The maximum size of the entries that wait for a gap to be filled, if this log may fall behind.
 const WAITING_BYTES: u64 = 64 << 20;
+
+const UNACKNOWLEDGED: &str = "it claims as committed what this log has not acknowledged";
 
 /// The result of an accepted push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,17 +58,10 @@ impl Machine {
             return misfit(&entry, "another entry follows the one before it");
         }
 
-        // If commits wait for all logs, none can have happened without this one.
-        if entry.known_committed > self.durable() && !self.catch_up.may_lag() {
-            return misfit(&entry, "it claims as committed what this log has not acknowledged");
+        if !self.may_be_committed(entry.known_committed) {
+            return misfit(&entry, UNACKNOWLEDGED);
         }
-
-        // The epoch's first commit releases the tags of earlier layouts, even if nobody pops anything here.
-        let had_commit = self.knows_commit_of_newest();
-        self.positions.advance_known_committed(entry.known_committed);
-        if !had_commit && self.knows_commit_of_newest() {
-            self.drop_what_is_popped();
-        }
+        self.record_commit(entry.known_committed);
 
         // Pushes may overtake each other, and a proxy may have skipped this log. The entry then waits until the gap is filled.
         if prev > self.end() {
@@ -84,6 +80,36 @@ impl Machine {
             self.drop_what_is_popped();
         }
         Ok(Pushed::Appended)
+    }
+
+    /// Takes a proxy's notice of a commit. It causes no sync, so a restart may forget it. A later entry stores it.
+    ///
+    /// # Errors
+    /// The notice is not of the open epoch, or its version cannot be committed.
+    pub fn take_notice(&mut self, notice: CommitNotice) -> Result<(), Refusal> {
+        // Another epoch's version says nothing about this epoch's batches below it (invariant 7).
+        let CommitNotice { epoch, version } = notice;
+        self.generations.serving(epoch)?;
+
+        if !self.may_be_committed(version) {
+            return Err(Refusal::Misfit { prev: self.durable(), version, reason: UNACKNOWLEDGED });
+        }
+        self.record_commit(version);
+        Ok(())
+    }
+
+    /// If commits wait for all logs, none can have happened without this one.
+    fn may_be_committed(&self, version: Version) -> bool {
+        version <= self.durable() || self.catch_up.may_lag()
+    }
+
+    fn record_commit(&mut self, version: Version) {
+        // The epoch's first commit releases the tags of earlier layouts, even if nobody pops anything here.
+        let had_commit = self.knows_commit_of_newest();
+        self.positions.advance_known_committed(version);
+        if !had_commit && self.knows_commit_of_newest() {
+            self.drop_what_is_popped();
+        }
     }
 
     /// Compares a repeated push with the stored entry, if memory still has that as it was pushed.

@@ -7,7 +7,7 @@
 //! | `dropped` | all entries are deleted | `durable` | resets it if a copy brings entries back | resets it |
 //! | `spilled` | the remaining entries are only on disk | `end` | never truncates below it | chooses it again |
 //! | `compacted` | entries may be missing, or differ from their pushes | `end` | lowers it to RV | resets it |
-//! | `known_committed` | every batch is committed | | lowers it to RV | reads it |
+//! | `known_committed` | every batch is committed | | lowers it to RV | reads it, without the last notices |
 //!
 //! RV is the recovery version. Every change asserts the third column. Only [settled](Positions::settled) entries are dropped
 //! or spilled, except that a large copy goes straight to disk, so that `spilled` briefly exceeds `durable`.

@@ -10,6 +10,7 @@ mod fences;
 mod fixture;
 mod members;
 mod model;
+mod notices;
 mod prefixes;
 mod quorum;
 mod replay;

@@ -7,7 +7,8 @@ use crate::support::command::{Command, Handle};
 
 /// `POST /v1/applied_changes`.
 pub(super) async fn applied_changes(handle: Handle, request: ChangesRequest) -> Answer<RowChanges> {
-    handle.answer(|reply| Command::AppliedChanges(request, reply)).await
+    let request = ChangesRequest { is_prompt: true, ..request };
+    handle.answer(|reply| Command::Changes(request, reply)).await
 }
 
 /// `POST /v1/filtered_changes`.

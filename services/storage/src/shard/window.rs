@@ -18,7 +18,6 @@ mod apply;
 mod budget;
 mod chains;
 mod deletions;
-mod feed;
 mod item;
 mod loads;
 mod lookups;

@@ -43,7 +43,6 @@ pub(crate) enum Command {
     AwaitKey(KeyWait, Reply<()>),
     Past(RangeRowsRequest, Reply<Delivery>),
     Changes(ChangesRequest, Reply<RowChanges>),
-    AppliedChanges(ChangesRequest, Reply<RowChanges>),
     FilteredChanges(FilteredChangesRequest, Reply<RowChanges>),
     ShardConfig(ShardConfigQuery, Reply<ShardConfig>),
     Keep(Box<KeepRequest>, Reply<Nothing>),
@@ -87,9 +86,9 @@ impl Command {
             Command::Read(_, reply) | Command::Past(_, reply) => refuse(reply, refusal),
             Command::Compare(_, reply) => refuse(reply, refusal),
             Command::AwaitKey(_, reply) => refuse(reply, refusal),
-            Command::Changes(_, reply)
-            | Command::AppliedChanges(_, reply)
-            | Command::FilteredChanges(_, reply) => refuse(reply, refusal),
+            Command::Changes(_, reply) | Command::FilteredChanges(_, reply) => {
+                refuse(reply, refusal)
+            }
             Command::ShardConfig(_, reply) => refuse(reply, refusal),
             Command::Kept(reply) => refuse(reply, refusal),
             Command::LossReport(reply) => refuse(reply, refusal),

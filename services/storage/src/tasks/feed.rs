@@ -3,8 +3,8 @@
 //! A subscriber is served from its shard's recent changes in memory, or from the archive if it is further behind. Below
 //! the archive's floor it continues only if a remnant has the expired changes of its ranges, or if it needs none of them.
 //!
-//! Only the next batch tells a storage that the last one is committed. A subscriber that will ask a commit proxy instead gets
-//! changes as soon as they are applied. Its request ends with its epoch, so it never sees both sides of a rollback.
+//! A subscriber gets only committed changes. It gets them as soon as a pull reports their commit, which the proxy sends to the
+//! logs together with the writer's response.
 //!
 //! A subscriber whose ranges meet a large deletion waits for its last slice. A gateway's ranges may include keys that nobody
 //! watches, so it soon gets an empty response that reports more, and can ask again for fewer keys.
@@ -69,22 +69,6 @@ struct Subscriber {
     deadline: Instant,
     /// True once the request's own wait is over.
     is_catching_up: bool,
-    /// True if the caller takes changes that are not known to be committed.
-    confirms_commits: bool,
-}
-
-impl Subscriber {
-    fn new(request: ChangesRequest, reply: Reply<RowChanges>) -> Subscriber {
-        let deadline = deadline_after(request.wait_ms);
-        Subscriber {
-            request,
-            filter: None,
-            reply,
-            deadline,
-            is_catching_up: false,
-            confirms_commits: false,
-        }
-    }
 }
 
 /// A read of the archive that has finished.
@@ -196,27 +180,15 @@ impl Feed {
         filter: Option<ChangeFilter>,
         reply: Reply<RowChanges>,
     ) {
-        self.admit(shards, Subscriber { filter, ..Subscriber::new(request, reply) });
-    }
-
-    /// As [`Feed::subscribe`], but includes changes that are not known to be committed.
-    pub(crate) fn subscribe_applied(
-        &mut self,
-        shards: &mut Shards,
-        request: ChangesRequest,
-        reply: Reply<RowChanges>,
-    ) {
-        self.admit(
-            shards,
-            Subscriber { confirms_commits: true, ..Subscriber::new(request, reply) },
-        );
-    }
-
-    fn admit(&mut self, shards: &mut Shards, subscriber: Subscriber) {
         if self.subscribers.len() >= self.env.limits.watches {
-            return refuse(subscriber.reply, Refusal::Watches(self.env.limits.watches));
+            return refuse(reply, Refusal::Watches(self.env.limits.watches));
         }
-        self.attempt(shards, subscriber);
+
+        let deadline = deadline_after(request.wait_ms);
+        self.attempt(
+            shards,
+            Subscriber { request, filter, reply, deadline, is_catching_up: false },
+        );
     }
 
     fn retry_subscribers(&mut self, shards: &mut Shards) {
@@ -261,7 +233,7 @@ impl Feed {
             Ok(answer) if keeps_waiting(&answer) => {
                 // Nothing up to this version concerns the subscriber, so the next attempt begins after it.
                 it.request.after = answer.version;
-                if answer.more && it.confirms_commits {
+                if answer.more && it.request.is_prompt {
                     it.is_catching_up = true;
                     it.deadline = it.deadline.min(now + SLICES_WAIT);
                 }
@@ -499,18 +471,16 @@ fn resumption_for(
     stream_for(shards, request)?.resumption(&request.ranges, request.after, filter)
 }
 
-/// Returns a subscriber's changes from memory. Once its wait is over, an empty response extends to the
-/// request's read version if the stream has applied it. On a quiet cluster that is the closing empty batch, and no later
-/// batch reports it as committed.
+/// Returns a subscriber's changes from memory. A response that is due extends to the request's read version, if the stream has
+/// applied that and the ranges have no change in between. The logs get no notice of a batch without changes, and the caller
+/// would otherwise take this storage for one that lags.
 fn recent_changes(stream: &Stream, subscriber: &Subscriber) -> Result<RowChanges, Refusal> {
     let ChangesRequest { ranges, after, read_version, .. } = &subscriber.request;
-    let mut answer = match subscriber.confirms_commits {
-        true => stream.applied_changes(ranges, *after)?,
-        false => stream.changes(ranges, *after)?,
-    };
+    let mut answer = stream.changes(ranges, *after)?;
 
     let is_applied = answer.version < *read_version && *read_version <= stream.version();
-    if subscriber.is_catching_up && is_applied && answer.changes.is_empty() && !answer.more {
+    let is_due = subscriber.is_catching_up || !answer.changes.is_empty();
+    if is_due && is_applied && !answer.more {
         let rest = stream.newly_committed(answer.version, *read_version, *read_version);
         if !ranges.iter().any(|range| !range.is_empty() && rest.touches(range)) {
             answer.version = *read_version;

@@ -336,7 +336,7 @@ impl Ingest {
             }
             // The tag has caught up, and commits continue.
             Stop::Finished
-                if end > known_committed && stream.committed() > pending.committed_before =>
+                if end >= known_committed && stream.committed() > pending.committed_before =>
             {
                 pull.pause(pending.puller, Instant::now() + env.limits.pull_pause);
             }

@@ -119,8 +119,14 @@ async fn history_survives_a_power_cut_and_then_expires() {
     assert!(list(&storage, old, true).await.unwrap().into_iter().eq((0..500).rev().map(row)));
     assert_eq!(list(&storage, old.minus(1), false).await, Ok(vec![]));
     let ranges = vec![KeyRange::user_keys()];
-    let mut feed =
-        ChangesRequest { epoch: Epoch(1), ranges, after: old, read_version: last, wait_ms: 0 };
+    let mut feed = ChangesRequest {
+        epoch: Epoch(1),
+        ranges,
+        after: old,
+        read_version: last,
+        wait_ms: 0,
+        is_prompt: false,
+    };
     let mut events = 0;
     while feed.after < last {
         let page = storage.ask(ROW_CHANGES, &feed).await.unwrap();
@@ -160,7 +166,14 @@ async fn range_deletion_is_reported_in_key_order_wherever_the_keys_are() {
     storage.status_when(|status| status.tags[1].durable == last).await;
 
     let ranges = vec![KeyRange::user_keys()];
-    let feed = ChangesRequest { epoch: Epoch(1), ranges, after, read_version: last, wait_ms: 0 };
+    let feed = ChangesRequest {
+        epoch: Epoch(1),
+        ranges,
+        after,
+        read_version: last,
+        wait_ms: 0,
+        is_prompt: false,
+    };
     let page = storage.ask(ROW_CHANGES, &feed).await.unwrap();
     let keys: Vec<Key> = page.changes.into_iter().map(|change| change.key).collect();
     assert_eq!(keys, ["a", "b", "c"].map(Key::from));

@@ -386,6 +386,7 @@ async fn the_history_of_a_new_copy_reaches_back_to_the_last_change() {
         after,
         read_version: next,
         wait_ms: 0,
+        is_prompt: false,
     };
     let changes = newcomer.ask(ROW_CHANGES, &after(changed)).await.unwrap().changes;
     assert_eq!(changes.iter().map(|it| it.version).collect::<Vec<_>>(), [next]);

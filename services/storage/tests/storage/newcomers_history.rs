@@ -73,7 +73,14 @@ async fn history(storage: &Running, versions: &[Version]) -> (Vec<RowChange>, Ve
     let (mut changes, mut after, last) = (Vec::new(), Version::ZERO, versions[versions.len() - 1]);
     while after < last {
         let ranges = vec![KeyRange::user_keys()];
-        let request = ChangesRequest { epoch, ranges, after, read_version: last, wait_ms: 0 };
+        let request = ChangesRequest {
+            epoch,
+            ranges,
+            after,
+            read_version: last,
+            wait_ms: 0,
+            is_prompt: false,
+        };
         let page = storage.ask(ROW_CHANGES, &request).await.unwrap();
         changes.extend(page.changes);
         after = page.version;

@@ -127,8 +127,14 @@ impl Tenants {
 
     async fn watch(&self, prefix: &str, after: Version) -> Result<Vec<Event>, ErrorCode> {
         let ranges = vec![KeyRange::of_prefix(&prefix.into())];
-        let mut request =
-            ChangesRequest { epoch: Epoch(1), ranges, after, read_version: self.last, wait_ms: 0 };
+        let mut request = ChangesRequest {
+            epoch: Epoch(1),
+            ranges,
+            after,
+            read_version: self.last,
+            wait_ms: 0,
+            is_prompt: false,
+        };
         let value = |row: Option<Row>| row.map(|row| row.value);
 
         let mut events = Vec::new();

@@ -47,8 +47,14 @@ async fn commit(log: &Log, storage: &Running, after: Version) -> Vec<RowChange> 
     storage.status_when(|status| status.tags[1].durable == last).await;
 
     let ranges = vec![KeyRange::user_keys()];
-    let mut request =
-        ChangesRequest { epoch: Epoch(1), ranges, after, read_version: last, wait_ms: 0 };
+    let mut request = ChangesRequest {
+        epoch: Epoch(1),
+        ranges,
+        after,
+        read_version: last,
+        wait_ms: 0,
+        is_prompt: false,
+    };
     while request.after < last {
         let page = storage.ask(ROW_CHANGES, &request).await.unwrap();
         request.after = page.version;

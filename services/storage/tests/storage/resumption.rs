@@ -110,6 +110,7 @@ async fn changed_keys(
         after,
         read_version: after,
         wait_ms: 0,
+        is_prompt: false,
     };
     Ok(storage.ask(ROW_CHANGES, &request).await?.changes.into_iter().map(|it| it.key).collect())
 }
@@ -184,8 +185,14 @@ async fn a_filtered_watch_is_refused_only_for_changes_that_it_needs() {
         ("both/", before, NO_DELETIONS, gone.clone()),
     ] {
         let ranges = vec![KeyRange::of_prefix(&prefix.into())];
-        let changes =
-            ChangesRequest { epoch: Epoch(1), ranges, after, read_version: after, wait_ms: 0 };
+        let changes = ChangesRequest {
+            epoch: Epoch(1),
+            ranges,
+            after,
+            read_version: after,
+            wait_ms: 0,
+            is_prompt: false,
+        };
         let response =
             storage.ask(FILTERED_CHANGES, &FilteredChangesRequest { changes, filter }).await;
         let seen = response.map(|it| {

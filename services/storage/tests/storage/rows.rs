@@ -128,7 +128,14 @@ async fn a_restored_header_is_continued_although_the_old_value_is_not_kept() {
     let expected = Row { created, count: 5, ..Row::new("new".into(), Some(version)) };
     assert_eq!(row(&storage, "a".into(), version).await, expected);
     let ranges = vec![KeyRange::user_keys()];
-    let feed = ChangesRequest { epoch: Epoch(1), ranges, after, read_version: version, wait_ms: 0 };
+    let feed = ChangesRequest {
+        epoch: Epoch(1),
+        ranges,
+        after,
+        read_version: version,
+        wait_ms: 0,
+        is_prompt: false,
+    };
     let change = storage.ask(ROW_CHANGES, &feed).await.unwrap().changes.remove(0);
     assert_eq!(
         (change.row, change.previous, change.is_previous_lost),
@@ -145,7 +152,14 @@ async fn clearing_an_absent_key_is_no_change_although_the_budget_is_spent() {
     let clears = ["a", "b", "c"].map(|key| Mutation::Clear { key: key.into() });
     let version = commit(&log, &storage, clears.to_vec()).await;
     let ranges = vec![KeyRange::user_keys()];
-    let feed = ChangesRequest { epoch: Epoch(1), ranges, after, read_version: version, wait_ms: 0 };
+    let feed = ChangesRequest {
+        epoch: Epoch(1),
+        ranges,
+        after,
+        read_version: version,
+        wait_ms: 0,
+        is_prompt: false,
+    };
     let changes = storage.ask(ROW_CHANGES, &feed).await.unwrap().changes;
     let removed: Vec<_> = changes.into_iter().map(|it| (it.key, it.is_previous_lost)).collect();
     assert_eq!(removed, [("a".into(), true), ("c".into(), true)]);
@@ -293,7 +307,14 @@ async fn large_values_are_read_counted_and_replaced_in_bounded_parts() {
         assert_eq!(row(&storage, name(number), new).await, expected);
     }
     let (epoch, ranges) = (Epoch(1), vec![KeyRange::user_keys()]);
-    let feed = ChangesRequest { epoch, ranges, after: old, read_version: new, wait_ms: 0 };
+    let feed = ChangesRequest {
+        epoch,
+        ranges,
+        after: old,
+        read_version: new,
+        wait_ms: 0,
+        is_prompt: false,
+    };
     let changes = storage.ask(ROW_CHANGES, &feed).await.unwrap().changes;
     let lost = changes.iter().filter(|change| change.is_previous_lost).count();
     assert_eq!((changes.len(), lost), (38, 28), "a response holds 16 MiB of replaced values");

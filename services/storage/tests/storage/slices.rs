@@ -186,6 +186,7 @@ async fn a_damaged_row_stops_the_tag_and_sends_its_feeds_to_other_replicas() {
         after: full,
         read_version: deleted,
         wait_ms: 1_000,
+        is_prompt: false,
     };
     let behind = RowChanges { version: deleted.minus(1), ..RowChanges::default() };
     assert_eq!(storage.ask(ROW_CHANGES, &request).await, Ok(behind));
@@ -219,19 +220,23 @@ async fn a_storage_serves_other_keys_between_slices() {
         after: full,
         read_version: last,
         wait_ms: 30_000,
+        is_prompt: false,
     };
 
     let other = request(KeyRange::single(&"other".into()));
     assert_eq!(storage.ask(ROW_CHANGES, &other).await.unwrap().changes.len(), 1);
     let rows = storage.ask(READ, &read(1, last, &["gone/4999", "other"])).await.unwrap();
     assert_eq!(values(&rows), ["-", "new"]);
-    let covering = storage.ask(APPLIED_CHANGES, &request(KeyRange::user_keys())).await.unwrap();
-    assert_eq!(covering, RowChanges { changes: Vec::new(), version: deleted.minus(1), more: true });
+    let held = RowChanges { changes: Vec::new(), version: deleted.minus(1), more: true };
+    let covering = ChangesRequest { is_prompt: true, ..request(KeyRange::user_keys()) };
+    assert_eq!(storage.ask(ROW_CHANGES, &covering).await.unwrap(), held);
+    assert_eq!(storage.ask(APPLIED_CHANGES, &request(KeyRange::user_keys())).await.unwrap(), held);
 
     // A gateway that asks several shards does so without a wait, and with a cached read version. It must not spin.
-    let cached = ChangesRequest { read_version: full, wait_ms: 0, ..request(gone.clone()) };
+    let cached =
+        ChangesRequest { read_version: full, wait_ms: 0, is_prompt: true, ..request(gone.clone()) };
     let began = Instant::now();
-    let held = storage.ask(APPLIED_CHANGES, &cached).await.unwrap();
+    let held = storage.ask(ROW_CHANGES, &cached).await.unwrap();
     assert!(!held.more || began.elapsed() >= Duration::from_millis(5));
     drop(storage);
     disk.process_crash();

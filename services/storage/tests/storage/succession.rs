@@ -79,6 +79,7 @@ async fn a_parents_mutations_do_not_reach_the_successor_of_an_abandoned_child() 
         after: second.recovery_version,
         read_version: last,
         wait_ms: 0,
+        is_prompt: false,
     };
     assert_eq!(storage.ask(ROW_CHANGES, &feed).await.unwrap_err(), ErrorCode::HistoryGone);
 }

@@ -141,6 +141,7 @@ fn add_logs(table: &mut Table) {
         json!({"answers": [pulled, null]}),
     );
     table.add(&log::SHARED_POP, &[json!({"pops": [pop]})], json!({"accepted": [true, false]}));
+    table.add(&log::COMMIT_NOTICE, &[json!({"epoch": 1, "version": "2"})], json!({}));
     table.add(&log::CONFIRM, &[json!({"epoch": 1})], json!({}));
     let extent = json!({"tag": 8, "popped": "9", "bytes": 10});
     table.add(
@@ -176,7 +177,7 @@ fn add_rows(table: &mut Table) {
     let change = json!({"version": "6", "key": "a", "row": row(), "previous": null, "is_previous_lost": true, "to": "z"});
     table.add(
         &storage::ROW_CHANGES,
-        &[json!({"epoch": 1, "ranges": [range("a", "b")], "after": "2", "read_version": "3", "wait_ms": 4})],
+        &[json!({"epoch": 1, "ranges": [range("a", "b")], "after": "2", "read_version": "3", "wait_ms": 4, "is_prompt": true})],
         json!({"changes": [change], "version": "7", "more": true}),
     );
 }

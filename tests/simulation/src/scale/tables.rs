@@ -23,14 +23,14 @@ const BASE: Size = Size {
 /// Fewer messages than this a commit or a recovery are chance.
 const FEW: f64 = 0.05;
 
-/// What a commit's user waits for, or what tells of it afterwards in the same way: a lone commit's batch
-/// is followed by an empty one.
-const PIPELINE: [&str; 6] = [
+/// The requests that a commit's user waits for, and those that report the commit afterwards.
+const PIPELINE: [&str; 7] = [
     "PUT /v1/keys",
     "POST /v1/commits",
     "POST /v1/commit_versions",
     "POST /v1/resolutions",
     "POST /v1/entries",
+    "POST /v1/commit_notices",
     "POST /v1/committed_versions",
 ];
 /// What storages do about a commit, for which nobody waits: they pull it, and say what is durable.

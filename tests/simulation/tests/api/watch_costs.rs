@@ -189,7 +189,7 @@ fn a_watch_with_previous_values_that_began_right_after_a_write_resumes() {
             Vec::from_iter(reply.body.lines().map(parse))
         };
 
-        // The watch arrives while the empty batch after the update is being synced.
+        // The watch arrives before the empty batch after the update.
         (0..3).for_each(|node| slow_down(bed, node, SYNC));
         put("old0").await;
         let updated = put("old1").await;
@@ -337,26 +337,82 @@ fn a_lone_event_waits_for_no_second_sync() {
     for (case, shape) in cases.into_iter().enumerate() {
         simulate(&shape, None, async move |bed| {
             (0..3).for_each(|node| slow_down(bed, node, SYNC));
-            bed.anonymous.send("PUT /v1/keys/unwatched v").await.json();
-            sleep(SECOND).await;
-            assert_eq!(requests(bed, "commit_waits"), 0);
-
             for gateway in 0..3 {
                 let (response, event) = lone_write(bed, gateway).await;
                 println!("case {case}: response after {response:?}, event after {event:?}");
                 assert!(event < response + SYNC / 2);
             }
-            assert!(requests(bed, "commit_waits") + requests(bed, "applied_changes") > 0);
         });
     }
 }
 
 #[test]
+fn the_watch_of_one_key_waits_for_no_second_sync() {
+    simulate(&Shape::default(), None, async |bed| {
+        (0..3).for_each(|node| slow_down(bed, node, SYNC));
+        bed.anonymous.send("PUT /v1/keys/lone old").await.json();
+
+        let write = async {
+            sleep(SECOND / 2).await;
+            bed.anonymous.at(1).send("PUT /v1/keys/lone new").await.json();
+            Instant::now()
+        };
+        let event = async {
+            let reply = bed.anonymous.send("GET /v1/keys/lone/watch?value=old&wait=5s").await;
+            assert!(reply.body.contains("new"), "{}", reply.body);
+            Instant::now()
+        };
+        let (response, event) = tokio::join!(biased; write, event);
+        assert!(event < response + SYNC / 2, "the event took {:?} longer", event - response);
+    });
+}
+
+#[test]
+fn a_lone_write_is_pushed_to_each_log_once() {
+    simulate(&Shape::default(), None, async |bed| {
+        sleep(SECOND).await;
+        let pushes = || requests(bed, "POST /v1/entries");
+        let before = pushes();
+        for _ in 0..20 {
+            bed.anonymous.send("PUT /v1/keys/lone v").await.json();
+            sleep(SECOND / 20).await;
+        }
+
+        let each = (pushes() - before) as f64 / 20.0;
+        assert!((3.0..4.0).contains(&each), "{each} pushes for each write");
+    });
+}
+
+#[test]
+fn a_lost_notice_delays_an_event_until_the_empty_batch() {
+    simulate(&Shape::default(), Some("commit_proxy.loses_notices"), async |bed| {
+        let (response, event) = lone_write(bed, 1).await;
+        let delay = event.saturating_sub(response);
+        assert!(SECOND / 20 < delay && delay < SECOND / 4, "the event took {delay:?} longer");
+        assert_eq!(requests(bed, "commit_notices"), 0);
+    });
+}
+
+#[test]
+fn a_watch_that_begins_right_after_a_write_need_not_await_the_late_empty_batch() {
+    simulate(&Shape::default(), None, async |bed| {
+        let client = bed.anonymous.etcd();
+        let written = write_all(&client).await;
+
+        let request = Watch { keys: 0..1, start: 0, prev_kv: false }.request();
+        let listener = client.listening(SECOND * 7 / 100);
+        let reply = listener.send(&format!("POST /v3/watch {request}")).await;
+        let created = reply.body.lines().next().expect("the watch is created in time");
+        let created: Value = serde_json::from_str(created).expect("JSON");
+        assert!(number(&created["result"]["header"]["revision"]) > written, "{created}");
+    });
+}
+
+#[test]
 fn no_event_precedes_the_sync_of_the_slowest_log() {
-    for fault in [None, Some("client.feed_unconfirmed")] {
+    for fault in [None, Some("commit_proxy.notifies_uncommitted")] {
         simulate(&Shape::default(), fault, async move |bed| {
             let mut early = 0;
-            // The longer sync outlasts the gateway's wait for the proxy.
             for sync in [2 * SYNC, 15 * SYNC] {
                 for slow in 0..3 {
                     (0..3).for_each(|node| slow_down(bed, node, sync * u32::from(node == slow)));

@@ -97,7 +97,7 @@ fn etcd_watches_that_open_together_share_their_requests() {
     let result = simulate_with(options, &Shape::default(), 3, None, async |bed| {
         let requests = || {
             let counts = bed.world.traffic().expect("counts").requests();
-            counts.get("POST /v1/applied_changes").copied().unwrap_or_default()
+            counts.get("POST /v1/row_changes").copied().unwrap_or_default()
         };
         let (client, before) = (bed.anonymous.etcd(), requests());
         // Four digits are valid base64.

@@ -92,7 +92,7 @@ controls! {
         a_client_that_reuses_a_read_version: "client.old_read_version" by STALE;
         a_storage_that_skips_an_entry: "storage.skip_entry=5" by LOST;
         a_storage_that_does_not_wake_watches: "storage.forget_watches" by ["watches"];
-        a_proxy_that_sends_no_empty_batch: "commit_proxy.no_empty_batch" by ["starts"];
+        a_proxy_that_announces_no_commit: "commit_proxy.announces_nothing" by ["starts"];
         a_director_that_skips_the_system_transaction:
             "director.skip_system_transaction" by ["stored_config_is_recorded", "ready_is_stored"];
     }
@@ -124,6 +124,8 @@ controls! {
     slow_log {
         a_storage_that_tells_watches_what_is_not_committed:
             "storage.watch_uncommitted" by ["model: real time", "model: read"];
+        a_proxy_that_tells_a_log_of_a_commit_too_early:
+            "commit_proxy.notifies_uncommitted" by ["model: real time", "model: read", "acknowledged_is_synced"];
     }
     local_logs {
         a_proxy_that_skips_a_log: "commit_proxy.skip_log" by ["acknowledged_is_synced"];

@@ -49,9 +49,8 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
     }
     let [small, storages, nodes]: [Cost; 3] = [0, 1, 2].map(|number| cost(test, number));
     assert_eq!((small.storages, storages.storages), (3, 5));
-    // From the user, to the proxy; then, for the commit's batch and the empty one that follows, verdicts and three logs;
-    // and a report at the end.
-    assert_eq!(pipeline(&small).round(), 11.0, "{:?}", small.commit);
+    // One request each to the gateway, the proxy and the resolver; then a push and a notice to each of three logs.
+    assert_eq!(pipeline(&small).round(), 9.0, "{:?}", small.commit);
     // The user's own request is one of each. A lone read asks the proxy, three logs and a storage.
     for (requests, most) in [(&small.read, 6.5), (&small.busy_read, 2.0), (&small.busy_commit, 3.0)]
     {
@@ -62,7 +61,7 @@ fn what_a_commit_waits_for_grows_with_no_storage_and_no_node() {
     // A commit wakes only the storages of its own shard, not those of all twenty.
     assert!(beside(&storages) < beside(&small) * 2.5, "{:?}", storages.commit);
     for (larger, times) in [(&storages, 5.0), (&nodes, 2.0)] {
-        assert_eq!(pipeline(larger).round(), 11.0, "{:?}", larger.commit);
+        assert_eq!(pipeline(larger).round(), 9.0, "{:?}", larger.commit);
         assert!(beside(larger) < beside(&small) * times, "{:?}", larger.commit);
         assert!(recovery(larger) < recovery(&small) * times, "{:?}", larger.recovery);
         assert!(larger.recovery_ms < small.recovery_ms * 2 + 100, "{:?}", larger.phases);

@@ -106,24 +106,6 @@ impl Stream {
         self.history.read_memory(ranges, after, self.awaited_deletion(ranges, after))
     }
 
-    /// As [`Stream::changes`], followed by applied changes that a recovery may still discard. The caller confirms their
-    /// commits itself.
-    pub(crate) fn applied_changes(
-        &self,
-        ranges: &[KeyRange],
-        after: Version,
-    ) -> Result<RowChanges, Refusal> {
-        let mut answer = self.changes(ranges, after)?;
-        if !answer.more {
-            debug_assert!(
-                self.history.recorded() <= answer.version,
-                "the response omits committed changes"
-            );
-            self.window.extend_feed(&mut answer, ranges, self.version());
-        }
-        Ok(answer)
-    }
-
     /// Prepares a read of the changes after a version from the disk. Its result is valid if this returns the same
     /// afterwards.
     ///

@@ -88,7 +88,7 @@ impl CopySource {
                 });
             }
             Err(Refusal::Future { .. }) if Instant::now() < deadline => {
-                // Only a later batch reports a version as committed, so that it can be flushed.
+                // A version can be flushed once it is known to be committed, which may take a later batch.
                 shards.want(tag, request.at_least.plus(1));
                 if self.waiting.len() < env.limits.pages {
                     self.waiting.push((request, reply, deadline));
