@@ -3,7 +3,12 @@
 //! Every service takes a [`Runtime`] and reaches the world through it alone, so that a simulation
 //! can stand in its place. Time is tokio's clock (`tokio::time`), which a simulation controls; wall
 //! time is for people to read and for aligning timers, and decides nothing.
+//!
+//! A service spawns its tasks in a [`Scope`]. In a real node, each scope belongs to an [`EventLoop`], which decides on which
+//! thread a task runs.
 
+mod closer;
+mod event_loop;
 mod neighbours;
 mod network;
 mod real;
@@ -18,6 +23,9 @@ use std::time::Duration;
 
 use tokio::task::JoinError;
 
+pub use event_loop::{
+    BlockingPermit, EventLoop, Placement, RunningStep, STACK_BYTES, allow_blocking,
+};
 pub use neighbours::{Listed, Neighbours};
 pub use network::{Accept, Handshaking, Io, Listener, Network, Stream};
 pub use scope::{Scope, ScopeGuard, TaskFailure};

@@ -2,14 +2,20 @@
 //! is the service's failure, nobody else's.
 
 use std::any::Any;
+use std::fmt;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::closer::Closer;
+use crate::event_loop::{self, EventLoop, Home, Placement};
 
 tokio::task_local! {
     static CURRENT: Scope;
@@ -30,11 +36,19 @@ pub struct TaskFailure {
 pub struct Scope(Arc<Shared>);
 
 /// Behind one pointer, because every task clones its scope, and cloning a token takes a lock.
-#[derive(Debug)]
 struct Shared {
     name: OnceLock<String>,
     end: CancellationToken,
     failure: watch::Sender<Option<TaskFailure>>,
+    /// The event loop of its tasks. Without one, they run on the runtime that spawns them.
+    home: Option<Arc<Home>>,
+    closer: Closer,
+}
+
+impl fmt::Debug for Shared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shared").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 /// Ends the scope's tasks when it is dropped.
@@ -42,13 +56,25 @@ struct Shared {
 pub struct ScopeGuard(Scope);
 
 impl Scope {
-    /// A new scope and what ends it.
+    /// Returns a new scope and the guard that ends it. It has the event loop of the calling task's scope, if there is one.
     #[must_use]
     pub fn new() -> (Scope, ScopeGuard) {
+        Scope::at(CURRENT.try_with(|scope| scope.0.home.clone()).ok().flatten())
+    }
+
+    /// Returns the first scope of a service that runs on an event loop, and the guard that ends it.
+    #[must_use]
+    pub fn on(event_loop: &EventLoop, placement: Placement) -> (Scope, ScopeGuard) {
+        Scope::at(Some(event_loop.home(placement)))
+    }
+
+    fn at(home: Option<Arc<Home>>) -> (Scope, ScopeGuard) {
         let shared = Shared {
             name: OnceLock::new(),
             end: CancellationToken::new(),
             failure: watch::Sender::new(None),
+            home,
+            closer: Closer::default(),
         };
         let scope = Scope(Arc::new(shared));
         (scope.clone(), ScopeGuard(scope))
@@ -92,7 +118,37 @@ impl Scope {
         task: BoxFuture<'static, T>,
     ) -> tokio::task::JoinHandle<Option<T>> {
         let scope = self.clone();
-        tokio::spawn(async move { scope.run(name, task).await })
+        let task = async move { scope.run(name, task).await };
+        match &self.0.home {
+            Some(home) => event_loop::spawn(home, name, Box::pin(task)),
+            None => tokio::spawn(task),
+        }
+    }
+
+    /// Starts a task on another runtime than the scope's own, so that it runs even while that one is busy.
+    pub fn spawn_on(&self, runtime: &Handle, name: &'static str, task: BoxFuture<'static, ()>) {
+        let scope = self.clone();
+        drop(runtime.spawn(async move { scope.run(name, task).await }));
+    }
+
+    /// Returns for how long one step of a task has been holding up this scope's service. A long queue does not count, so
+    /// this tells a stuck service from a busy one. Any thread may ask. Without an event loop, the result is zero.
+    #[must_use]
+    pub fn blocked_for(&self) -> Duration {
+        self.0.home.as_ref().map_or(Duration::ZERO, |home| home.blocked_for())
+    }
+
+    /// Keeps a resource whose destructor blocks, such as a store, and drops it on another thread once the scope has ended and
+    /// all other references are gone. Without an event loop, the last of those references drops it as usual.
+    pub fn close_at_end<T: ?Sized + Send + Sync + 'static>(&self, resource: &Arc<T>) {
+        if self.0.home.is_some() {
+            self.0.closer.add(Arc::clone(resource));
+        }
+    }
+
+    /// Waits until the scope has ended, and the resources of [`Scope::close_at_end`] have been dropped.
+    pub async fn closed(&self) {
+        self.0.closer.closed().await;
     }
 
     /// Runs work on the calling task as if it had been spawned in this scope: it is dropped when the scope ends, and its
@@ -149,6 +205,7 @@ impl Drop for ScopeGuard {
     fn drop(&mut self) {
         let ScopeGuard(Scope(shared)) = self;
         shared.end.cancel();
+        shared.closer.close();
     }
 }
 

@@ -1,0 +1,203 @@
+//! A task that can move between the threads of an event loop.
+//!
+//! Tokio cannot move a task to another runtime, but a boxed future can move to another task. The task that was spawned
+//! first keeps the join handle. While the future is elsewhere, that task only waits for it to finish or to move again.
+//! A task moves when it is woken, so one that waits costs nothing whatever the load does.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::task::{JoinHandle, yield_now};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::meter::Step;
+use super::threads::{LOOP, Threads};
+
+thread_local! {
+    /// `Some` during a step on a loop or a helper. [`allow_blocking`] leaves its permit here.
+    static PERMIT: Cell<Option<Weak<()>>> = const { Cell::new(None) };
+}
+
+/// Whether a service's tasks may move to the helper threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// They stay on the loop, which they have to themselves under load. For services whose steps are always short.
+    Pinned,
+    /// They move for bulk work, and while the loop is overloaded.
+    Movable,
+}
+
+/// Keeps a task on a thread of its own until it is dropped.
+#[derive(Debug)]
+pub struct BlockingPermit {
+    _held: Arc<()>,
+}
+
+/// Moves the calling task to a thread of its own, where it may wait for a disk without stopping its event loop.
+///
+/// This suits a phase with many blocking calls, such as the opening of a store. For a single call, use
+/// [`Runtime::unblock`](crate::Runtime::unblock). Outside an event loop, as in a simulation, nothing happens.
+pub async fn allow_blocking() -> BlockingPermit {
+    let held = Arc::new(());
+    if PERMIT.take().is_some() {
+        PERMIT.set(Some(Arc::downgrade(&held)));
+        yield_now().await;
+    }
+    BlockingPermit { _held: held }
+}
+
+/// One service's use of an event loop. All scopes of the service share it.
+pub(crate) struct Home {
+    threads: Arc<Threads>,
+    placement: Placement,
+}
+
+impl Home {
+    pub(super) fn new(threads: Arc<Threads>, placement: Placement) -> Home {
+        Home { threads, placement }
+    }
+
+    fn id(&self) -> usize {
+        std::ptr::from_ref(self).addr()
+    }
+
+    /// Returns the age of the oldest step that holds this service up: any step on the loop, or its own on a helper.
+    pub(crate) fn blocked_for(&self) -> Duration {
+        let steps = self.threads.running_steps();
+        let blocking = steps.filter(|(thread, step)| *thread == LOOP || step.owner == self.id());
+        match blocking.map(|(_, step)| step.began).min() {
+            Some(began) => self.threads.now().saturating_sub(began),
+            None => Duration::ZERO,
+        }
+    }
+
+    fn runtime_of(&self, place: Place) -> &Handle {
+        let helpers = if place == Place::Helpers { self.threads.helpers() } else { None };
+        helpers.unwrap_or(&self.threads.event_loop)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    Loop,
+    Helpers,
+    OwnThread,
+}
+
+struct Task<T> {
+    home: Arc<Home>,
+    name: &'static str,
+    future: BoxFuture<'static, Option<T>>,
+    /// The time until which the task counts as bulk work.
+    is_bulk_until: Duration,
+    permit: Weak<()>,
+}
+
+/// How a task's stay in one place has ended.
+enum Departure<T> {
+    Finished(Option<T>),
+    Moves(Task<T>, Place),
+}
+
+/// Starts a task on a service's event loop. Any thread may call this.
+pub(crate) fn spawn<T: Send + 'static>(
+    home: &Arc<Home>,
+    name: &'static str,
+    future: BoxFuture<'static, Option<T>>,
+) -> JoinHandle<Option<T>> {
+    let task = Task {
+        home: Arc::clone(home),
+        name,
+        future,
+        is_bulk_until: Duration::ZERO,
+        permit: Weak::new(),
+    };
+    let origin = task.place(home.threads.now());
+    home.runtime_of(origin).spawn(task.run(origin))
+}
+
+impl<T: Send + 'static> Task<T> {
+    /// Returns where the next step belongs.
+    fn place(&self, now: Duration) -> Place {
+        if self.permit.strong_count() > 0 {
+            return Place::OwnThread;
+        }
+
+        let Home { threads, placement } = &*self.home;
+        let should_leave = now < self.is_bulk_until || threads.is_overloaded(now);
+        if *placement == Placement::Movable && should_leave && threads.helpers().is_some() {
+            Place::Helpers
+        } else {
+            Place::Loop
+        }
+    }
+
+    async fn run(self, origin: Place) -> Option<T> {
+        let mut departure = Departure::Moves(self, origin);
+        loop {
+            departure = match departure {
+                Departure::Finished(output) => return output,
+                Departure::Moves(task, place) if place == origin => task.stay(place).await,
+                // The visit fails only if the process is exiting, or a destructor has panicked.
+                Departure::Moves(task, place) => task.visit(place).await.ok()?,
+            };
+        }
+    }
+
+    fn visit(self, place: Place) -> AbortOnDropHandle<Departure<T>> {
+        let runtime = self.home.runtime_of(place).clone();
+        AbortOnDropHandle::new(match place {
+            Place::Loop | Place::Helpers => runtime.spawn(self.stay(place)),
+            Place::OwnThread => {
+                let event_loop = runtime.clone();
+                runtime.spawn_blocking(move || event_loop.block_on(self.stay(place)))
+            }
+        })
+    }
+
+    async fn stay(mut self, here: Place) -> Departure<T> {
+        let end = poll_fn(|context| self.poll(here, context)).await;
+        match end {
+            ControlFlow::Break(output) => Departure::Finished(output),
+            ControlFlow::Continue(next) => Departure::Moves(self, next),
+        }
+    }
+
+    /// Takes a step, unless that belongs in another place.
+    fn poll(
+        &mut self,
+        here: Place,
+        context: &mut Context<'_>,
+    ) -> Poll<ControlFlow<Option<T>, Place>> {
+        let threads = &self.home.threads;
+        let began = threads.now();
+        let place = self.place(began);
+        if place != here {
+            return Poll::Ready(ControlFlow::Continue(place));
+        }
+        if here == Place::OwnThread {
+            return self.future.as_mut().poll(context).map(ControlFlow::Break);
+        }
+
+        // The helpers have no sockets, timers or blocking threads, and use those of the loop.
+        let _entered = (here == Place::Helpers).then(|| threads.event_loop.enter());
+        PERMIT.set(Some(Weak::new()));
+        threads.begin_step(Step { task: self.name, owner: self.home.id(), began });
+
+        // A scope catches its tasks' panics, but not those of their destructors. The step must end in any case.
+        let polled = catch_unwind(AssertUnwindSafe(|| self.future.as_mut().poll(context)));
+
+        if let Some(until) = threads.end_step(began) {
+            self.is_bulk_until = until;
+        }
+        self.permit = PERMIT.take().unwrap_or_default();
+        polled.unwrap_or_else(|panic| resume_unwind(panic)).map(ControlFlow::Break)
+    }
+}
