@@ -1,5 +1,5 @@
-//! Workers as tasks of this process, for `plinth dev` and for simulation. Each has a task tree of
-//! its own: its exit or panic drops that and nothing else.
+//! Workers as tasks of this process: those of a node, or the whole cluster of `plinth dev` or of a simulation. Each has a
+//! task tree of its own: its exit or panic drops that and nothing else.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -169,7 +169,7 @@ impl InProcess {
             traces: self.traces.clone(),
             stop: stopped,
         };
-        let task = Task::start(stop, run(launch));
+        let task = Task::start(Scope::new(), stop, run(launch));
         self.running.note(service, &task.tree, &task.stop);
         task
     }
@@ -200,10 +200,13 @@ pub struct Task {
 }
 
 impl Task {
-    /// Starts a service. `stop` is the other end of its launch's.
+    /// Starts a service in a new scope. `stop` is the other end of its launch's.
     #[must_use]
-    pub fn start(stop: watch::Sender<bool>, service: BoxFuture<'static, Exit>) -> Task {
-        let (scope, guard) = Scope::new();
+    pub fn start(
+        (scope, guard): (Scope, ScopeGuard),
+        stop: watch::Sender<bool>,
+        service: BoxFuture<'static, Exit>,
+    ) -> Task {
         let handle = scope.spawn("service", service);
         Task { scope, tree: Arc::new(Mutex::new(Some(guard))), handle, stop }
     }

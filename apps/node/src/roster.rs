@@ -9,16 +9,20 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture};
 use plinth_api::Target;
 use plinth_foreman::{Spawner, discovery};
-use plinth_runtime::Runtime;
+use plinth_runtime::{Placement, Runtime};
 use plinth_service::{Exit, Host, HostError, HostOptions};
 use plinth_store::Disk;
 use plinth_types::{ServiceKind, ServiceName, ServiceRef};
+use tokio::time::timeout;
 
 use crate::addresses::{host_of, is_public};
 use crate::cluster_file::{ClusterFile, FromBackup};
 use crate::errors::{is_temporary, with_sources};
 use crate::launch::Launch;
 use crate::limits::Tuning;
+
+/// How long an ending service waits for its store to close.
+pub const CLOSE_STORES: Duration = Duration::from_secs(1);
 
 /// What a foreman is told beside.
 #[derive(Clone)]
@@ -65,13 +69,31 @@ pub fn default_statics(
     statics
 }
 
-/// Runs a service other than a foreman until it ends.
+/// Returns whether a service's tasks may leave its event loop.
+///
+/// The work of a gateway or a storage grows with what users ask for. The others handle bounded batches, and every commit
+/// waits for them, so they keep the loop.
+#[must_use]
+pub fn placement(kind: ServiceKind) -> Placement {
+    match kind {
+        ServiceKind::Gateway | ServiceKind::Storage => Placement::Movable,
+        _ => Placement::Pinned,
+    }
+}
+
+/// Runs a service other than a foreman until it has ended and closed its store.
 pub fn run(world: World, launch: Launch) -> BoxFuture<'static, Exit> {
     async move {
-        match bind(&world, &launch).await {
-            Ok(host) => serve(world, launch, host).await,
-            Err(exit) => exit,
-        }
+        let host = match bind(&world, &launch).await {
+            Ok(host) => host,
+            Err(exit) => return exit,
+        };
+        let scope = host.context().scope().clone();
+        let exit = serve(world, launch, host).await;
+
+        // A store that takes longer keeps its lock, so a successor cannot open it too early.
+        let _ = timeout(CLOSE_STORES, scope.closed()).await;
+        exit
     }
     .boxed()
 }

@@ -45,7 +45,7 @@ impl Routes<()> {
             scope: context.scope().clone(),
             connections: context.connections().clone(),
             line: context.lines(),
-            pulse: Pulse::start(context.runtime().clone(), context.scope(), context.lines()),
+            pulse: Pulse::new(context.runtime().clone(), context.scope().clone(), context.lines()),
             routes: self.links,
             metrics: Arc::clone(&metrics),
         });

@@ -3,13 +3,7 @@
 //! A monitor stream begins on the service's own threads like any other request. Its connection then moves here. A write
 //! to a socket needs no event loop until the socket is full, so the lines leave on time however busy the service is.
 //!
-//! This thread vouches for the service only while the service's event loop keeps turning:
-//!
-//! | the process is | its lines stop |
-//! |---|---|
-//! | busy, with turns of less than [`BUSY_LIMIT`] | never |
-//! | deadlocked, blocked or in an endless loop | after [`BUSY_LIMIT`] |
-//! | frozen or cut off | at once |
+//! `pulse` decides whether a line is due.
 //!
 //! A simulation has one thread, and its tasks take no time. Nothing moves there.
 
@@ -17,20 +11,10 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::sync::OnceLock;
 use std::task::Poll;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
-use plinth_runtime::Scope;
+use plinth_runtime::{STACK_BYTES, Scope};
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
-
-use crate::Context;
-
-/// The longest turn of a service's event loop that counts as progress. Its peers wait as long for a response by default.
-const BUSY_LIMIT: Duration = Duration::from_secs(1);
-/// The stack of the thread. Futures are large in builds without optimisation.
-const STACK_BYTES: usize = 8 << 20;
 
 tokio::task_local! {
     /// True once the connection of this task carries a monitor stream.
@@ -60,35 +44,15 @@ pub(crate) async fn serve_movable(scope: Scope, mut connection: BoxFuture<'stati
     });
 
     if SHOULD_MOVE.scope(Cell::new(false), until_move).await {
-        let _entered = runtime().map(Runtime::enter);
-        drop(scope.spawn("monitor stream", connection));
-    }
-}
-
-/// The time of the last turn of a service's event loop.
-pub(crate) struct LastTurn(watch::Receiver<Instant>);
-
-impl LastTurn {
-    /// Waits until the service has made progress recently.
-    pub(crate) async fn until_recent(&mut self) {
-        // This fails only if the service has ended, which also ends the stream.
-        let _ = self.0.wait_for(|turn| turn.elapsed() < BUSY_LIMIT).await;
-    }
-}
-
-/// Moves the connection of the calling handler to the heartbeat thread, and checks the service's progress once in each
-/// `period`. The response must be the connection's last.
-///
-/// Returns `None` if the connection cannot move, as in a simulation or with HTTP/2.
-pub(crate) fn move_connection(context: &Context, period: Duration) -> Option<LastTurn> {
-    SHOULD_MOVE.try_with(|should_move| should_move.set(true)).ok()?;
-
-    let (turns, last_turn) = watch::channel(Instant::now());
-    let clock = context.runtime().clone();
-    drop(context.scope().spawn("reporting progress", async move {
-        while turns.send(Instant::now()).is_ok() {
-            sleep(clock.until_tick(period)).await;
+        match runtime() {
+            Some(runtime) => scope.spawn_on(runtime.handle(), "monitor stream", connection),
+            None => connection.await,
         }
-    }));
-    Some(LastTurn(last_turn))
+    }
+}
+
+/// Moves the connection of the calling handler to the heartbeat thread. The response must be the connection's last.
+pub(crate) fn move_connection() {
+    // A connection cannot move in a simulation, or with HTTP/2.
+    let _ = SHOULD_MOVE.try_with(|should_move| should_move.set(true));
 }

@@ -16,9 +16,10 @@ use hyper::body::Incoming;
 use plinth_api::common::{MONITOR_PATH, MonitorLine};
 use plinth_api::{ErrorCode, HEADER_INCARNATION, Problem, Target, TimeLimit, TransportError};
 use plinth_types::ServiceRef;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::link::LinkServer;
+use crate::pulse::Pulse;
 use crate::{Context, Failure, heartbeat_thread};
 
 /// The time between two lines.
@@ -45,35 +46,19 @@ pub(crate) async fn monitor(
     let slot = context.monitors().try_acquire_owned().map_err(|_| {
         Failure::new(ErrorCode::Overloaded, "too many monitor streams are open here")
     })?;
-    let (mut lines, runtime) = (context.lines(), context.runtime().clone());
     // A response to HEAD ends, and its connection may then carry other requests.
-    let is_endless = method == Method::GET;
-    let mut last_turn =
-        is_endless.then(|| heartbeat_thread::move_connection(&context, PERIOD)).flatten();
+    if method == Method::GET {
+        heartbeat_thread::move_connection();
+    }
 
-    let stream = async_stream::stream! {
-        let _slot = slot;
-        loop {
-            let line = lines.borrow_and_update().clone();
-            let mut text = serde_json::to_vec(&line).unwrap_or_default();
-            text.push(b'\n');
-            yield Ok::<_, Infallible>(Bytes::from(text));
-            if line.exit.is_some() {
-                break;
-            }
-            let next_line = async {
-                sleep(runtime.until_tick(PERIOD)).await;
-                if let Some(last_turn) = &mut last_turn {
-                    last_turn.until_recent().await;
-                }
-            };
-            tokio::select! {
-                biased;
-                changed = lines.changed() => if changed.is_err() { break },
-                () = next_line => {}
-            }
-        }
-    };
+    let pulse = Pulse::new(context.runtime().clone(), context.scope().clone(), context.lines());
+    let stream = pulse.beats(PERIOD).map(move |line| {
+        // The slot is released with the stream.
+        let _slot = &slot;
+        let mut text = serde_json::to_vec(&line).unwrap_or_default();
+        text.push(b'\n');
+        Ok::<_, Infallible>(Bytes::from(text))
+    });
     let ndjson = HeaderValue::from_static("application/x-ndjson");
     let body = axum::body::Body::from_stream(stream);
     Ok(([(header::CONTENT_TYPE, ndjson)], body).into_response())

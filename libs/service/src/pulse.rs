@@ -1,93 +1,68 @@
-//! Shows a watcher in the same process that a service is alive, without a connection.
+//! The heartbeats of a service, which another thread produces on its behalf.
 //!
-//! A connection would cost both ends a system call and a wake-up ten times a second. The watcher instead reads the service's
-//! state from memory, and asks the service's event loop for a sign of life. It reads the reply at its own next beat, so the
-//! reply wakes nobody.
+//! The heartbeat thread writes them to a monitor stream, and a watcher in the same process reads them directly. Neither
+//! wakes the service. They only check that none of its tasks is stuck, so a long queue of work is not taken for a failure:
+//!
+//! | the service is | its heartbeats stop |
+//! |---|---|
+//! | busy, and its tasks yield within [`BUSY_LIMIT`] | never |
+//! | blocked or in an endless loop, or another task is so on its event loop | after [`BUSY_LIMIT`] |
+//! | frozen or cut off | at once |
 
 use std::time::Duration;
 
 use futures::Stream;
 use plinth_api::common::MonitorLine;
 use plinth_runtime::{Runtime, Scope};
-use tokio::sync::oneshot::error::TryRecvError;
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep};
+use tokio::sync::watch;
+use tokio::time::sleep;
 
-/// How long a question may stay unanswered before the lines stop. It is asked up to one beat after the loop has blocked, so
-/// a service may be busy for as long as with a monitor stream.
-const BUSY_LIMIT: Duration = Duration::from_millis(900);
+/// The longest step of a task that counts as progress. A service's peers wait as long for a response by default.
+const BUSY_LIMIT: Duration = Duration::from_secs(1);
 
-/// The state of a service, and a way to its event loop.
+/// The state of a service, and the scope of its tasks.
 #[derive(Clone)]
 pub(crate) struct Pulse {
     runtime: Runtime,
+    scope: Scope,
     lines: watch::Receiver<MonitorLine>,
-    /// Each watcher has at most one question in this channel.
-    questions: mpsc::UnboundedSender<oneshot::Sender<()>>,
-}
-
-struct Question {
-    asked: Instant,
-    reply: oneshot::Receiver<()>,
 }
 
 impl Pulse {
-    /// Replies to watchers on the calling event loop, until the service ends.
-    pub(crate) fn start(
+    pub(crate) fn new(
         runtime: Runtime,
-        scope: &Scope,
+        scope: Scope,
         lines: watch::Receiver<MonitorLine>,
     ) -> Pulse {
-        let (questions, mut inbox) = mpsc::unbounded_channel::<oneshot::Sender<()>>();
-        drop(scope.spawn("showing progress", async move {
-            while let Some(reply) = inbox.recv().await {
-                // The watcher may have left.
-                let _ = reply.send(());
-            }
-        }));
-        Pulse { runtime, lines, questions }
+        Pulse { runtime, scope, lines }
     }
 
-    /// Yields the service's state at each change, and once in each `period` while its event loop turns. The stream ends with
+    /// Yields the service's state at each change, and once in each `period` unless the service is stuck. The stream ends with
     /// the service.
-    pub(crate) fn beats(mut self, period: Duration) -> impl Stream<Item = MonitorLine> + Send {
+    pub(crate) fn beats(self, period: Duration) -> impl Stream<Item = MonitorLine> + Send {
+        let Pulse { runtime, scope, mut lines } = self;
         async_stream::stream! {
-            let mut question = None;
             loop {
-                let line = self.lines.borrow_and_update().clone();
+                let line = lines.borrow_and_update().clone();
+                let is_last = line.exit.is_some();
                 yield line;
+                if is_last {
+                    break;
+                }
 
                 let next_beat = async {
-                    sleep(self.runtime.until_tick(period)).await;
-                    check_progress(&self.questions, &mut question).await;
+                    sleep(runtime.until_tick(period)).await;
+                    while scope.blocked_for() >= BUSY_LIMIT {
+                        sleep(period / 10).await;
+                    }
                 };
                 tokio::select! {
                     biased;
-                    changed = self.lines.changed() => if changed.is_err() { break },
-                    () = self.questions.closed() => break,
+                    changed = lines.changed() => if changed.is_err() { break },
+                    () = scope.ended() => break,
                     () = next_beat => {}
                 }
             }
         }
     }
-}
-
-/// Asks the next question if the `last` one has its reply. Waits only for a reply that is overdue.
-async fn check_progress(
-    questions: &mpsc::UnboundedSender<oneshot::Sender<()>>,
-    last: &mut Option<Question>,
-) {
-    if let Some(question) = last.as_mut()
-        && question.reply.try_recv() == Err(TryRecvError::Empty)
-    {
-        if question.asked.elapsed() < BUSY_LIMIT {
-            return;
-        }
-        // This fails, as does the next question, only if the service has ended. The caller notices that.
-        let _ = (&mut question.reply).await;
-    }
-
-    let (sender, reply) = oneshot::channel();
-    drop(questions.send(sender));
-    *last = Some(Question { asked: Instant::now(), reply });
 }

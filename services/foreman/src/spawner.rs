@@ -104,23 +104,29 @@ impl Spawner for ChildProcesses {
     }
 
     fn adopt(&self, process: ProcessId, log: &Path) -> Option<Box<dyn Process>> {
-        let handle = ProcessHandle::open(process.os_pid)?;
-        // Only now that the handle is held can the id not be given to another process.
-        if process_id(process.os_pid) != Some(process) {
-            return None;
-        }
-        if !belongs_to_directory(process.os_pid, log.parent()?) {
-            tracing::warn!(
-                os_pid = process.os_pid,
-                "a living worker is left alone: this node's directory is a copy, and the worker belongs to the original"
-            );
-            return None;
-        }
-        // The replacement is unsafe for the sake of types that could change their descriptor.
-        #[expect(deprecated, reason = "a ProcessHandle keeps its descriptor as long as it lives")]
-        let handle = AsyncFd::new(handle).ok()?;
-        Some(Box::new(Adopted { process, handle, log: log.to_owned() }))
+        adopt(process, log)
     }
+}
+
+/// Takes over a process that an earlier foreman has started, unless it has ended. `log` is its log file.
+#[must_use]
+pub fn adopt(process: ProcessId, log: &Path) -> Option<Box<dyn Process>> {
+    let handle = ProcessHandle::open(process.os_pid)?;
+    // Only now that the handle is held can the id not be given to another process.
+    if process_id(process.os_pid) != Some(process) {
+        return None;
+    }
+    if !belongs_to_directory(process.os_pid, log.parent()?) {
+        tracing::warn!(
+            os_pid = process.os_pid,
+            "a living worker is left alone: this node's directory is a copy, and the worker belongs to the original"
+        );
+        return None;
+    }
+    // The replacement is unsafe for the sake of types that could change their descriptor.
+    #[expect(deprecated, reason = "a ProcessHandle keeps its descriptor as long as it lives")]
+    let handle = AsyncFd::new(handle).ok()?;
+    Some(Box::new(Adopted { process, handle, log: log.to_owned() }))
 }
 
 struct Child {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::log::{DAMAGED, Kept};
+use plinth_runtime::allow_blocking;
 use plinth_service::{Context, DirectoryError, Exit, StoreAnnouncement};
 use plinth_store::{Disk, OpenedJournal, Store, StoreError};
 use tokio::sync::mpsc;
@@ -33,6 +34,8 @@ pub(crate) async fn run(
     disk: Arc<dyn Disk>,
     commands: &mut mpsc::Receiver<Command>,
 ) -> Exit {
+    // Other services may share the event loop, and must not wait for this disk.
+    let blocking = allow_blocking().await;
     let starting = Refusal::Starting("the log is opening its directory");
     context.set_state("starting");
     context.set_check(CHECK, Err("not open yet".to_owned()));
@@ -57,6 +60,7 @@ pub(crate) async fn run(
             return Exit::failure(format!("can't open {}: {error}", directory.path().display()));
         }
     };
+    context.scope().close_at_end(&store);
     let (opened, memory_bytes) = (Arc::clone(&store), config.limits.memory_bytes);
     let reading = context.runtime().unblock(move || records::read(&*opened, memory_bytes)).boxed();
     let mut found = match meanwhile(reading, commands, &starting, None).await {
@@ -88,10 +92,12 @@ pub(crate) async fn run(
     context.set_check(CHECK, Ok(()));
     tracing::info!(store = %id, locked = machine.locked().0, end = machine.end().0, "open");
     let driver = Driver::new(context.clone(), config.limits, Arc::clone(&store), machine);
+    drop(blocking);
     match driver.run(commands).await {
         Ok(exit) => exit,
         // One that ended here would be started, recruited, and end again, and every epoch with it.
         Err(error) => {
+            let _blocking = allow_blocking().await;
             let mut asked = Asked::default();
             let serving =
                 serve_damaged(&context, Some(&*store), error.to_string(), commands, |command| {

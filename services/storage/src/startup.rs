@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use plinth_api::log::Kept;
+use plinth_runtime::allow_blocking;
 use plinth_service::{Context, Exit, KnownCoordinators, StoreAnnouncement, WorkerDirectory};
 use plinth_store::record::RecordError;
 use plinth_store::{Disk, StoreError};
@@ -40,6 +41,8 @@ pub(crate) async fn run(
     sender: mpsc::Sender<Command>,
     commands: &mut mpsc::Receiver<Command>,
 ) -> Exit {
+    // Other services may share the event loop, and must not wait for this disk.
+    let blocking = allow_blocking().await;
     context.set_check(CHECK, Err("not open yet".to_owned()));
     let mut announcement = StoreAnnouncement::new(config.foreman.clone());
     loop {
@@ -72,6 +75,7 @@ pub(crate) async fn run(
                 }
             }
         };
+        context.scope().close_at_end(store.rows());
         if let Err(error) = convert_rows(&context, &store, commands).await {
             let remedy = if matches!(error, StoreError::Corrupt { .. }) {
                 "if other nodes have copies, move the directory away; otherwise start release \
@@ -96,7 +100,9 @@ pub(crate) async fn run(
             coordinators = coordinators.with_news(news.clone());
         }
         let env = Env::new(context, config, id, store, sender, coordinators);
-        return Driver::new(env, found).run(commands).await;
+        let driver = Driver::new(env, found);
+        drop(blocking);
+        return driver.run(commands).await;
     }
 }
 

@@ -10,8 +10,8 @@ use clap::Args;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use plinth_node::in_process::{InProcess, Running, Task};
-use plinth_node::roster::World;
-use plinth_runtime::Runtime;
+use plinth_node::roster::{CLOSE_STORES, World};
+use plinth_runtime::{Runtime, STACK_BYTES};
 use plinth_service::StateReads;
 use plinth_store::Disk;
 use plinth_trace_store::Jaeger;
@@ -51,7 +51,8 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
         Ok(prepared) => prepared,
         Err(error) => return output::usage(&error),
     };
-    let runtime = match process::Threads::Many.runtime() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = match builder.enable_all().thread_stack_size(STACK_BYTES).build() {
         Ok(runtime) => runtime,
         Err(error) => return output::failure(&error.into()),
     };
@@ -62,7 +63,7 @@ pub(crate) fn dev(disk: MakeDisk, args: &DevArgs) -> ExitCode {
     world.tuning.gateway.flags = args.start.limits.chosen();
     world.tuning.gateway.share_process_with_stores();
     let result = runtime.block_on(run(world, args, prepared, started));
-    runtime.shutdown_timeout(process::CLOSE_STORES);
+    runtime.shutdown_timeout(CLOSE_STORES);
     let code = result.map_or_else(|error| output::failure(&error), |()| ExitCode::SUCCESS);
     process::exit_with_open_stores(if code == ExitCode::SUCCESS { 0 } else { output::FAILURE })
 }

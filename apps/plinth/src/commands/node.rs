@@ -1,4 +1,5 @@
-//! `plinth node` and `plinth foreman`: a machine's share, every worker a child process.
+//! `plinth node` and `plinth foreman`: one machine's share of a cluster. The workers are tasks of this process, or with
+//! `--one-process=false` its child processes.
 
 pub(crate) mod flags;
 mod join;
@@ -37,7 +38,7 @@ use crate::files::users_file::restricts_access;
 use crate::flags::{ANYWHERE, ClusterArgs, EtcdArgs, GatewayLimitArgs, LogFormat};
 use crate::launch::addresses::{check_bind, check_encrypted};
 use crate::launch::certificate_handover::share_with_workers;
-use crate::launch::process::{self, MakeDisk, Threads};
+use crate::launch::process::{self, Contents, MakeDisk};
 use crate::launch::resources::Resources;
 use crate::launch::settings;
 use crate::launch::temporary::refuse_start;
@@ -60,20 +61,25 @@ pub(crate) fn node(disk: MakeDisk, args: &NodeArgs, parse_worker: ParseWorker) -
             return refuse_start(&error);
         }
     }
-    let threads = if args.one_process { Threads::Many } else { Threads::One };
+    let contents = if args.one_process { Contents::WholeNode } else { Contents::ONE_THREAD };
     let service = &args.foreman.service;
     if !args.join.join.is_empty() {
-        return join(disk, args, threads, parse_worker);
+        return join(disk, args, contents, parse_worker);
     }
 
     // The foreman only checks the flags for etcd's API, and leaves the port to its gateway.
-    process::run_with(disk, ServiceKind::Foreman, service, &args.etcd, threads, |world, launch| {
+    process::run_with(disk, ServiceKind::Foreman, service, &args.etcd, contents, |world, launch| {
         run_node(world, launch, args.clone(), parse_worker)
     })
 }
 
 /// Runs a node that obtains its cluster file by discovery.
-fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads, parse_worker: ParseWorker) -> ExitCode {
+fn join(
+    disk: MakeDisk,
+    args: &NodeArgs,
+    contents: Contents,
+    parse_worker: ParseWorker,
+) -> ExitCode {
     let node = match JoiningNode::from_args(args) {
         Ok(node) => node,
         Err(error) => return refuse_start(&error),
@@ -81,7 +87,7 @@ fn join(disk: MakeDisk, args: &NodeArgs, threads: Threads, parse_worker: ParseWo
 
     let (stop, stopped) = watch::channel(false);
     let (service, flags) = (node.service.clone(), node.args.foreman.service.clone());
-    process::run_service(disk, &service, None, &flags, threads, stop.clone(), |world| async move {
+    process::run_service(disk, &service, None, &flags, contents, stop.clone(), |world| async move {
         // The foreman watches the pipe only once the node has a cluster.
         let (scope, waiting) = Scope::new();
         let signal = stop.clone();
@@ -121,7 +127,7 @@ async fn run_node(
         );
     }
 
-    // With --one-process, the gateway runs in this world.
+    // Unless it has its own process, the gateway runs in this world.
     world.tuning.gateway.flags = args.limits.chosen();
     world.tuning.gateway.share_process_with_stores();
     world.tuning.expects_users = restricts_access(args.join.users_file.as_deref());
@@ -152,7 +158,7 @@ pub(crate) fn foreman(disk: MakeDisk, args: &ForemanArgs) -> ExitCode {
         ServiceKind::Foreman,
         &args.service,
         &EtcdArgs::default(),
-        Threads::One,
+        Contents::ONE_THREAD,
         |world, launch| run(world, launch, node, Vec::new(), None),
     )
 }
@@ -226,6 +232,7 @@ async fn run(
             return Exit::failure(format!("the certificate can't be shared with workers: {error}"));
         }
     };
+    let threads = Resources::of(args.foreman.service.resources, 1).threads;
     let arguments: Arguments = Box::new(move |order| {
         let mut line = worker_arguments(&args, &cluster, order);
         if expects_users && order.service.kind() == ServiceKind::Gateway {
@@ -238,7 +245,12 @@ async fn run(
         line
     });
     let spawner: Arc<dyn Spawner> = match in_process {
-        Some(parse_worker) => Arc::new(NodeTasks { world: world.clone(), arguments, parse_worker }),
+        Some(parse_worker) => {
+            match NodeTasks::new(&host.context(), world.clone(), arguments, parse_worker, threads) {
+                Ok(tasks) => Arc::new(tasks),
+                Err(error) => return Exit::failure(format!("cannot start a thread: {error}")),
+            }
+        }
         None => Arc::new(ChildProcesses::new(executable, arguments)),
     };
     let foreman = ForemanLaunch { statics, kinds, lock_patience, stop_wait, spawner };

@@ -75,7 +75,7 @@ pub struct ResourceArgs {
     /// quarters of the cgroup's limit, whichever is less, divided among the nodes that this command starts
     #[arg(long, value_name = "SIZE", env = "PLINTH_MEMORY", value_parser = super::size::memory)]
     pub memory: Option<u64>,
-    /// Threads that serve requests in each gateway and storage process; defaults to half of a node's share of the
+    /// Threads that a node's gateway and its storage may each use under load; defaults to half of the node's share of the
     /// processors, at most 8
     #[arg(long, value_name = "COUNT", env = "PLINTH_THREADS", value_parser = clap::value_parser!(u16).range(1..=256))]
     pub threads: Option<u16>,

@@ -1,4 +1,4 @@
-//! A process of one service: telemetry, signals, exit status.
+//! The process of a service or of a node: its main thread, telemetry, signals and exit status.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use plinth_foreman::ballast;
 use plinth_node::launch::Launch;
 use plinth_node::limits::COLD_START_WAIT;
-use plinth_node::roster::World;
-use plinth_runtime::{Runtime, Scope};
+use plinth_node::roster::{CLOSE_STORES, World};
+use plinth_runtime::{EventLoop, Placement, Runtime, STACK_BYTES, Scope};
 use plinth_service::Exit;
 use plinth_store::Disk;
 use plinth_telemetry::Telemetry;
@@ -38,9 +38,6 @@ const FLUSH: Duration = Duration::from_millis(300);
 
 /// How long an ending node waits for standard error to take its last lines.
 const DRAIN_LOG: Duration = Duration::from_secs(1);
-
-/// How long an ending process waits for its threads to close their stores.
-pub(crate) const CLOSE_STORES: Duration = Duration::from_secs(1);
 
 /// Exits without running the destructors of static objects. A store that did not close in time is still in use, and
 /// RocksDB would then abort the process. The store recovers at the next start, as after `kill -9`.
@@ -80,31 +77,18 @@ pub(crate) fn real_world(disk: MakeDisk, resources: Resources) -> World {
     World { runtime: Runtime::real(), disk: disk(engine_bytes), tuning }
 }
 
-/// Bytes of stack of a thread that runs services: their futures are large where they are not optimised.
-pub(crate) const STACK: usize = 8 << 20;
-
-/// On how many threads services run.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Threads {
-    /// For a single service, whose work hardly divides.
-    One,
-    /// For a service that serves many connections.
-    Several(usize),
-    /// One a processor.
-    Many,
+/// The use of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contents {
+    /// One service, whose event loop has this many helper threads.
+    Service { helpers: usize },
+    /// A foreman and all its workers.
+    WholeNode,
 }
 
-impl Threads {
-    pub(crate) fn runtime(self) -> std::io::Result<tokio::runtime::Runtime> {
-        let mut builder = match self {
-            Threads::One | Threads::Several(..=1) => tokio::runtime::Builder::new_current_thread(),
-            Threads::Several(_) | Threads::Many => tokio::runtime::Builder::new_multi_thread(),
-        };
-        if let Threads::Several(count @ 2..) = self {
-            builder.worker_threads(count);
-        }
-        builder.enable_all().thread_stack_size(STACK).build()
-    }
+impl Contents {
+    /// A service whose work hardly divides.
+    pub(crate) const ONE_THREAD: Contents = Contents::Service { helpers: 0 };
 }
 
 /// Runs whatever is made of a launch as this process.
@@ -113,7 +97,7 @@ pub(crate) fn run_with<F>(
     kind: ServiceKind,
     args: &ServiceArgs,
     etcd: &EtcdArgs,
-    threads: Threads,
+    contents: Contents,
     run: impl FnOnce(World, Launch) -> F,
 ) -> ExitCode
 where
@@ -125,7 +109,7 @@ where
         Err(error) => return refuse_start(&error),
     };
     let (service, cluster) = (launch.service.clone(), Some(launch.cluster.cluster));
-    run_service(disk, &service, cluster, args, threads, stop, |world| run(world, launch))
+    run_service(disk, &service, cluster, args, contents, stop, |world| run(world, launch))
 }
 
 /// Runs a service whose flags have been checked as this process. A termination signal sets `stop`.
@@ -134,16 +118,17 @@ pub(crate) fn run_service<F: Future<Output = Exit>>(
     service: &ServiceRef,
     cluster: Option<ClusterId>,
     args: &ServiceArgs,
-    threads: Threads,
+    contents: Contents,
     stop: watch::Sender<bool>,
     run: impl FnOnce(World) -> F,
 ) -> ExitCode {
     privacy::exclude_other_users();
-    let (telemetry, forwarding) = match start_telemetry(service, cluster, args) {
+    let (telemetry, forwarding) = match start_telemetry(service, cluster, args, contents) {
         Ok(started) => started,
         Err(error) => return usage(&error),
     };
-    let runtime = match threads.runtime() {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = match builder.enable_all().thread_stack_size(STACK_BYTES).build() {
         Ok(runtime) => runtime,
         Err(error) => return failure(&error.into()),
     };
@@ -159,7 +144,14 @@ pub(crate) fn run_service<F: Future<Output = Exit>>(
         {
             ballast::free_for_start(&world.runtime, &*world.disk, directory);
         }
-        run(world).await
+
+        let helpers = match contents {
+            Contents::Service { helpers } => helpers,
+            // This is the foreman's loop. The workers get their own.
+            Contents::WholeNode => 0,
+        };
+        let (scope, _guard) = Scope::on(&EventLoop::current(helpers), Placement::Movable);
+        scope.enter(Box::pin(run(world))).await
     });
     // Blocking work, such as a flush to disk, must not delay the exit for long. A foreman may run storages as tasks.
     let may_have_stores = matches!(service.kind(), ServiceKind::Storage | ServiceKind::Foreman);
@@ -190,6 +182,7 @@ fn start_telemetry(
     service: &ServiceRef,
     cluster: Option<ClusterId>,
     args: &ServiceArgs,
+    contents: Contents,
 ) -> anyhow::Result<(Telemetry, Option<Forwarding>)> {
     let is_node_log = service.kind() == ServiceKind::Foreman
         && std::env::var_os(plinth_telemetry::LOG_FILE).is_none_or(|path| path.is_empty());
@@ -198,7 +191,8 @@ fn start_telemetry(
     options.node_log = is_node_log.then_some(Scope::current_name);
     let telemetry = init_telemetry(options, &args.telemetry)?;
 
-    let forwarding = args.data_dir.as_deref().filter(|_| is_node_log).map(|directory| {
+    let has_log_files = is_node_log && contents != Contents::WholeNode;
+    let forwarding = args.data_dir.as_deref().filter(|_| has_log_files).map(|directory| {
         Forwarding::start(directory, service.node.clone(), args.telemetry.log_format)
     });
     Ok((telemetry, forwarding.transpose()?))

@@ -7,12 +7,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use plinth_api::Target;
 use plinth_api::common::MonitorLine;
-use plinth_runtime::{Listener, Network, Runtime, Stream};
+use plinth_runtime::{EventLoop, Listener, Network, Placement, Runtime, Scope, Stream};
 use plinth_service::{Exit, MonitorEnd, Secrets, watch};
 use plinth_types::{Epoch, Incarnation};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::fixture::{Hosted, PATIENCE, host, host_in, within};
@@ -163,22 +162,14 @@ async fn watch_blocked(
     blocked_for: Duration,
     silence: Duration,
 ) -> Option<MonitorEnd> {
-    let (started, context) = oneshot::channel();
-    let (stop, stopped) = oneshot::channel::<()>();
-    let thread = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async move {
-            let hosted = host_in(watched, Secrets::default()).await;
-            assert!(started.send((hosted.context.clone(), Handle::current())).is_ok());
-            let _ = stopped.await;
-        });
-    });
+    let (scope, _guard) = Scope::on(&EventLoop::start("watched", 0).unwrap(), Placement::Pinned);
+    let starting = scope.spawn("starting", host_in(watched, Secrets::default()));
+    let hosted = within(starting).await.unwrap().unwrap();
     let watcher = host_in(watching, Secrets::default()).await;
-    let (context, runtime) = within(context).await.unwrap();
     // A service is a neighbour once its first task has run.
-    runtime.spawn(async {}).await.unwrap();
+    scope.spawn("waiting", async {}).await.unwrap();
 
-    let target = Target::from(context.pid());
+    let target = hosted.target();
     let (heard, mut lines) = mpsc::unbounded_channel();
     let watching = watch(&watcher.context, &target, || silence, |line| heard.send(line).unwrap());
     let (release, released) = std::sync::mpsc::channel::<()>();
@@ -187,7 +178,7 @@ async fn watch_blocked(
             lines.recv().await;
         }
         let block = async move { released.recv_timeout(blocked_for).is_ok() };
-        runtime.spawn(block).await.unwrap();
+        scope.spawn("blocking", block).await.unwrap();
         while lines.try_recv().is_ok() {}
         lines.recv().await;
     };
@@ -197,8 +188,7 @@ async fn watch_blocked(
         () = within(blocking) => None,
     };
 
-    drop((release, stop));
-    thread.join().unwrap();
+    drop(release);
     end
 }
 

@@ -52,7 +52,9 @@ impl Handle {
 fn is_whole_node(line: &[u8], row: &ProcessRow, node_directory: &Path) -> bool {
     let foreman = ProcessRow { service: "foreman-1".to_owned(), ..row.clone() };
     let has_all = line.split(|byte| *byte == 0).any(|part| part == b"--one-process");
-    has_all && belongs_to(line, &foreman, node_directory)
+    // A node that was started by hand needs no flag for that, but its workers have the foreman's process.
+    let is_worker = row.service != foreman.service;
+    (has_all || is_worker) && belongs_to(line, &foreman, node_directory)
 }
 
 /// Whether a command line is that of this service in a node's directory.
@@ -105,7 +107,10 @@ mod tests {
         assert!(is("plinth node --node node-1 --data-dir NODE", "foreman-1"));
         let whole = |words: &str| is_whole_node(line(words).as_bytes(), &row("log-1"), &node);
         assert!(whole("plinth node --node node-1 --data-dir NODE --one-process"));
-        assert!(!whole("plinth node --node node-1 --data-dir NODE"));
+        assert!(whole("plinth node --node node-1 --data-dir NODE"));
+        assert!(!whole(log));
+        let separate = line("plinth node --node node-1 --data-dir NODE --one-process=false");
+        assert!(!is_whole_node(separate.as_bytes(), &row("foreman-1"), &node));
         assert!(!whole("plinth node --node node-2 --data-dir NODE --one-process"));
         for (words, service) in [
             (log, "log-2"),

@@ -3,7 +3,8 @@
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args};
 use plinth_foreman::discovery::Seed;
 use plinth_types::{ServiceKind, ServiceName};
 
@@ -103,9 +104,20 @@ pub struct NodeArgs {
     /// The limits of gateways.
     #[command(flatten)]
     pub limits: GatewayLimitArgs,
-    /// Run all of the node's services in one process. This uses less memory, but the services
-    /// fail together
-    #[arg(long, env = "PLINTH_ONE_PROCESS")]
+    /// Run all of the node's services in one process. With --one-process=false, each has its own, which takes more
+    /// processor time and memory
+    #[arg(
+        long,
+        env = "PLINTH_ONE_PROCESS",
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_value = "true",
+        default_missing_value = "true",
+        hide_possible_values = true,
+        value_parser = BoolishValueParser::new()
+    )]
     pub one_process: bool,
     /// Stop everything when standard input, a pipe, is closed
     #[arg(long)]

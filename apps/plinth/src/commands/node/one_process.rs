@@ -1,31 +1,41 @@
-//! `plinth node --one-process`: the workers of a node as tasks of its foreman's process.
+//! The workers of a node as tasks of its foreman's process, which is the default of `plinth node`.
 //!
-//! A node's processes share its machine's fate anyway. In one process they need less memory, and what they say to
-//! each other no socket. A worker that ends or panics still ends alone.
+//! | event loop | services |
+//! |---|---|
+//! | the main thread | the foreman, which waits for the disk |
+//! | `data` | gateway, commit proxy, resolver, sequencer, logs and storages, with helper threads for bulk work and overload |
+//! | `coordinator`, `director` | one each, so that a busy node still votes and watches on time |
 //!
-//! The coordinator and the director each have threads of their own. Their heartbeats would otherwise wait in the same
-//! queue as users' requests, and a busy node would look dead.
+//! A worker that exits or panics ends alone, and the foreman starts it again. A task that never yields cannot be stopped,
+//! so the whole process exits then, and its supervisor restarts it.
 
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
-use std::sync::OnceLock;
 use std::time::Duration;
 
-use plinth_foreman::spawner::Arguments;
+use plinth_foreman::spawner::{self, Arguments};
 use plinth_foreman::{Process, ProcessId, Spawner, WorkerOrder};
 use plinth_node::in_process::Task;
 use plinth_node::roster::{self, World};
+use plinth_runtime::{EventLoop, Runtime, Scope};
+use plinth_service::Context;
 use plinth_types::ServiceKind;
-use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::flags::{EtcdArgs, ServiceArgs};
-use crate::launch::process::STACK;
+use crate::launch::process::exit_with_open_stores;
 use crate::launch::settings;
+use crate::output::FAILURE;
 
-static COORDINATOR: OnceLock<Runtime> = OnceLock::new();
-static DIRECTOR: OnceLock<Runtime> = OnceLock::new();
+/// The time between two checks for a task that does not yield.
+const CHECK_PERIOD: Duration = Duration::from_secs(5);
+/// The node exits once it has found such a task at this many checks in a row. Counting checks instead of measuring time
+/// keeps a pause of the whole machine from looking like a hang.
+const STUCK_CHECKS: u32 = 6;
+/// The time for the last message to reach the log.
+const LAST_WORDS: Duration = Duration::from_secs(1);
 
 /// The service that a worker's command line runs.
 pub(crate) struct WorkerCommand {
@@ -40,9 +50,32 @@ pub(crate) type ParseWorker = fn(Vec<OsString>) -> Result<Option<WorkerCommand>,
 
 /// Starts workers by the command lines that they would have as processes of their own.
 pub(crate) struct NodeTasks {
-    pub(crate) world: World,
-    pub(crate) arguments: Arguments,
-    pub(crate) parse_worker: ParseWorker,
+    world: World,
+    arguments: Arguments,
+    parse_worker: ParseWorker,
+    data: EventLoop,
+    coordinator: EventLoop,
+    director: EventLoop,
+}
+
+impl NodeTasks {
+    /// Starts the event loops, and watches them for as long as the foreman runs. `threads` is the value of `--threads`.
+    pub(crate) fn new(
+        foreman: &Context,
+        world: World,
+        arguments: Arguments,
+        parse_worker: ParseWorker,
+        threads: usize,
+    ) -> io::Result<NodeTasks> {
+        // The gateway and the storage would each have that many as separate processes.
+        let data = EventLoop::start("data", 2 * threads)?;
+        let coordinator = EventLoop::start("coordinator", 0)?;
+        let director = EventLoop::start("director", 0)?;
+
+        let loops = [data.clone(), coordinator.clone(), director.clone()];
+        drop(foreman.scope().spawn("watchdog", exit_when_stuck(world.runtime.clone(), loops)));
+        Ok(NodeTasks { world, arguments, parse_worker, data, coordinator, director })
+    }
 }
 
 impl Spawner for NodeTasks {
@@ -55,64 +88,43 @@ impl Spawner for NodeTasks {
         let (stop, stopped) = watch::channel(false);
         let launch = settings::launch(kind, &args, &etcd, stopped)
             .map_err(|error| refused(format!("{error:#}")))?;
-        let _entered = own_thread(kind)?.map(Runtime::enter);
-        Ok(Box::new(Task::start(stop, roster::run(self.world.clone(), launch))))
+
+        let event_loop = match kind {
+            ServiceKind::Coordinator => &self.coordinator,
+            ServiceKind::Director => &self.director,
+            _ => &self.data,
+        };
+        let scope = Scope::on(event_loop, roster::placement(kind));
+        Ok(Box::new(Task::start(scope, stop, roster::run(self.world.clone(), launch))))
     }
 
-    fn adopt(&self, _process: ProcessId, _log: &Path) -> Option<Box<dyn Process>> {
-        // A task does not outlive the process.
-        None
+    /// The node may have had separate processes before. A worker that has outlived that foreman still holds its directory,
+    /// and becomes a task when it next restarts.
+    fn adopt(&self, process: ProcessId, log: &Path) -> Option<Box<dyn Process>> {
+        spawner::adopt(process, log)
     }
 }
 
-/// Returns the runtime that workers of this kind have to themselves, if any. It lasts as long as the process.
-fn own_thread(kind: ServiceKind) -> io::Result<Option<&'static Runtime>> {
-    let (thread, name) = match kind {
-        ServiceKind::Coordinator => (&COORDINATOR, "coordinator"),
-        ServiceKind::Director => (&DIRECTOR, "director"),
-        _ => return Ok(None),
-    };
-    if thread.get().is_none() {
-        let mut builder = Builder::new_multi_thread();
-        // The second thread sends heartbeats while the first encodes a large configuration.
-        builder.worker_threads(2).thread_name(name).thread_stack_size(STACK).enable_all();
-        let runtime = builder.build()?;
-        if own_runtimes().next().is_none() {
-            keep_timers_running()?;
+/// Ends the process if a task has not yielded for half a minute. The cluster has long since continued without its services.
+async fn exit_when_stuck(runtime: Runtime, loops: [EventLoop; 3]) {
+    let mut checks = 0;
+    loop {
+        sleep(runtime.until_tick(CHECK_PERIOD)).await;
+        let steps = loops.iter().filter_map(EventLoop::longest_step);
+        let stuck = steps.max_by_key(|step| step.elapsed);
+        let Some(step) = stuck.filter(|step| step.elapsed >= CHECK_PERIOD) else {
+            checks = 0;
+            continue;
+        };
+
+        checks += 1;
+        let (task, seconds) = (step.task, step.elapsed.as_secs());
+        if checks < STUCK_CHECKS {
+            tracing::warn!(task, seconds, "a task is blocking its thread");
+            continue;
         }
-        if let Err(surplus) = thread.set(runtime) {
-            surplus.shutdown_background();
-        }
+        tracing::error!(task, seconds, "the process ends: a task is blocking its thread");
+        sleep(LAST_WORDS).await;
+        exit_with_open_stores(FAILURE);
     }
-    Ok(thread.get())
-}
-
-fn own_runtimes() -> impl Iterator<Item = &'static Runtime> {
-    [&COORDINATOR, &DIRECTOR].into_iter().filter_map(OnceLock::get)
-}
-
-/// Returns true if a thread of the runtime is not parked. The count of a parked thread is odd.
-fn is_busy(runtime: &Runtime) -> bool {
-    let metrics = runtime.metrics();
-    (0..metrics.num_workers())
-        .any(|worker| metrics.worker_park_unpark_count(worker).is_multiple_of(2))
-}
-
-/// Wakes an idle thread of each busy runtime regularly. Tokio leaves timers and sockets to the thread that last waited for them,
-/// so they stand still while that thread computes, even if another one is idle.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "this thread must not depend on the runtime's timers"
-)]
-fn keep_timers_running() -> io::Result<()> {
-    const PERIOD: Duration = Duration::from_millis(50);
-    let wake = || {
-        loop {
-            std::thread::sleep(PERIOD);
-            for runtime in own_runtimes().filter(|runtime| is_busy(runtime)) {
-                drop(runtime.spawn(std::future::ready(())));
-            }
-        }
-    };
-    std::thread::Builder::new().name("waker".to_owned()).spawn(wake).map(drop)
 }

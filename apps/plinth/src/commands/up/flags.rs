@@ -38,7 +38,7 @@ pub struct UpArgs {
     /// Turn etcd's API off, and forget the --etcd-* flags, which otherwise stay in effect at later starts
     #[arg(long, conflicts_with_all = ["etcd_client_ca", "etcd_client_crl"])]
     pub no_etcd: bool,
-    /// Run one process per node instead of one per service, which uses less memory
+    /// Run one process per node instead of one per service, as `plinth node` does in production
     #[arg(long)]
     pub one_process: bool,
     /// Set by `--detach` for the process that stays

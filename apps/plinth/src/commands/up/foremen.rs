@@ -63,9 +63,9 @@ impl Foremen {
             let log = directory.join("foreman-1.log");
             let mut arguments = arguments(cluster, node, *gateway_port, telemetry);
             arguments.extend(Resources::of(resources, cluster.nodes.len()).arguments());
-            if one_process {
-                arguments.push("--one-process".to_owned());
-            }
+            // `plinth drill` recognizes the first spelling.
+            let form = if one_process { "--one-process" } else { "--one-process=false" };
+            arguments.push(form.to_owned());
             let (executable, output) = (executable.clone(), log.clone());
             let command = Box::new(move || spawn(&executable, &arguments, &output));
             let mut foreman = Foreman {
