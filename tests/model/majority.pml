@@ -11,7 +11,8 @@
  *   the lock of a late or new log is part of its joining.
  * - An append is durable and acknowledged at once, and a batch commits as soon as it can.
  * - All batches of a recorded epoch are in flight from its start.
- * - The storage flushes as early as it may.
+ * - The storage flushes as early as it may. Watchers get the same versions, so `flushed_survives` covers their events too.
+ * - A notice goes straight to the storage. A log only passes it on or forgets it.
  */
 
 #ifndef LOGS
@@ -61,8 +62,10 @@
 #define pulls_stale_log 19
 #define flushes_recovery_version 20
 #define flushes_one_log 21
+#define notifies_one_log 22
+#define takes_any_notice 23
 /* Not a fault: shows that the search gets as far as a commit of the last epoch beside a log that is still empty. */
-#define reaches_the_end 22
+#define reaches_the_end 24
 
 hidden byte variant;
 #define BROKEN(name) (variant == name)
@@ -417,6 +420,20 @@ inline pull(i) {
   fi
 }
 
+/* The proxy of epoch e reports its newest commit, however long ago it was replaced (services/log/src/machine/pushes.rs). A log
+ * takes only its own epoch's notices, but keeps what it has learned when it joins a later one. */
+inline notify(e) {
+  count = committed[e];
+  EACH(each, LOGS) { count = (BROKEN(notifies_one_log) -> MAX(count, ACKS(e, each)) : count) }
+
+  if
+  :: count > 0 && (e <= storage_epoch || BROKEN(takes_any_notice)) ->
+     storage_known = MAX(storage_known, MIN(SHIFT(e) + count, storage_last));
+     has_changed = 1
+  :: else
+  fi
+}
+
 /* The properties of every state. The numbers are those of the invariants in ARCHITECTURE.md. */
 inline check() {
   /* 5 and 7 */
@@ -556,6 +573,10 @@ init {
        :: is_planned ->
           select (i : 0 .. LOGS);
           has_changed = 0; d_step { pull(i); skip }
+
+       :: is_planned ->
+          select (e : 1 .. epoch);
+          has_changed = 0; d_step { notify(e); skip }
 #endif
        fi;
 
