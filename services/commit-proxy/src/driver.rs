@@ -80,7 +80,6 @@ pub(crate) async fn drive(
         commits: BTreeMap::new(),
         reads: BTreeMap::new(),
         spans: BTreeMap::new(),
-        last_batch: None,
         calls: InFlight::new(),
         started: Instant::now(),
         director: None,
@@ -126,9 +125,6 @@ struct Driver {
     reads: BTreeMap<Ticket, (Waiting<ReadVersion>, Option<Incarnation>)>,
     /// The span that a batch's calls belong to.
     spans: BTreeMap<Work, Span>,
-    /// The trace of the newest batch with transactions: the empty batch that follows joins it. Not
-    /// its span, which must end with the batch to be exported.
-    last_batch: Option<String>,
     calls: InFlight,
     /// The moment that the machine counts from.
     started: Instant,
@@ -438,25 +434,15 @@ impl Driver {
     }
 
     /// The batch's own span, in the trace of its first sampled transaction. None if no transaction is traced.
-    fn batch_span(&mut self, tickets: &[Ticket], epoch: Epoch) -> Span {
-        let span =
-            || plinth_telemetry::step_span("commit_batch", &self.context.service().to_string());
-        let last = self.last_batch.take();
-        let span = if tickets.is_empty() {
-            let Some(last) = last else { return Span::none() };
-            let span = span();
-            plinth_telemetry::set_parent_from_traceparent(&span, &last);
-            span
-        } else {
-            let spans = tickets.iter().filter_map(|ticket| self.commits.get(ticket));
-            let parent = parent(spans.map(|waiting| &waiting.span));
-            if parent.is_none() {
-                return parent;
-            }
-            let span = parent.in_scope(span);
-            self.last_batch = plinth_telemetry::traceparent(&span);
-            span
-        };
+    fn batch_span(&self, tickets: &[Ticket], epoch: Epoch) -> Span {
+        let spans = tickets.iter().filter_map(|ticket| self.commits.get(ticket));
+        let parent = parent(spans.map(|waiting| &waiting.span));
+        if parent.is_none() {
+            return parent;
+        }
+
+        let service = self.context.service().to_string();
+        let span = parent.in_scope(|| plinth_telemetry::step_span("commit_batch", &service));
         plinth_telemetry::record_epoch(&span, epoch.0);
         span
     }
