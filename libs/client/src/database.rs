@@ -36,6 +36,7 @@ use crate::reads::space::SizedPart;
 use crate::replicas::Replicas;
 use crate::topology::{Followed, Topology, follow};
 use crate::versions::ReadVersions;
+use crate::watches::feed::FeedOptions;
 use crate::watches::{Watches, previous};
 
 /// A cluster, as a client sees it. Cheap to clone.
@@ -761,7 +762,7 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
-        self.owners.watches.feed.changes(ranges, after, wait, within, false, None).await
+        self.owners.watches.feed.changes(ranges, after, wait, within, FeedOptions::default()).await
     }
 
     /// Adds the previous rows and values that some results of [`Database::row_changes`] lack. Values of more than `value_limit`
@@ -790,8 +791,9 @@ impl Database {
         wait: Duration,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
-        let feed = &self.owners.watches.feed;
-        let response = feed.changes(ranges, after, wait, within, true, None).await?;
+        let options = FeedOptions { is_prompt: true, ..FeedOptions::default() };
+        let response =
+            self.owners.watches.feed.changes(ranges, after, wait, within, options).await?;
 
         // A conditional write can read at this version. `after` itself is only the caller's claim.
         if response.version > after && !response.more {
@@ -812,8 +814,25 @@ impl Database {
         filter: Option<ChangeFilter>,
         within: Duration,
     ) -> Result<RowChanges, ClientError> {
-        let feed = &self.owners.watches.feed;
-        let recorded = feed.changes(ranges, after, Duration::ZERO, within, true, filter);
+        self.row_changes_towards(ranges, after, None, filter, within).await
+    }
+
+    /// As [`Database::filtered_row_changes`]. With a `goal`, which must be a committed version, a result without changes is
+    /// only sure to reach that version instead of the latest. That saves the request for a read version.
+    ///
+    /// # Errors
+    /// As [`Database::row_changes`].
+    pub async fn row_changes_towards(
+        &self,
+        ranges: &[KeyRange],
+        after: Version,
+        goal: Option<Version>,
+        filter: Option<ChangeFilter>,
+        within: Duration,
+    ) -> Result<RowChanges, ClientError> {
+        let options = FeedOptions { is_prompt: true, filter, goal };
+        let recorded =
+            self.owners.watches.feed.changes(ranges, after, Duration::ZERO, within, options);
         recorded.await.map(RowChanges::net)
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::Either;
 use parking_lot::{Mutex, MutexGuard};
 use plinth_client::{ClientError, Database, Topology};
 use plinth_types::{KeyRange, VERSIONS_PER_SECOND, Version};
@@ -78,12 +79,24 @@ impl Feed {
         let (mut was_cancelled, mut age) = (false, None);
         while let Some(Demand { after, ranges, newest }) = self.demand(database, &mut age) {
             // A new subscriber may watch other keys, so it cancels a long request. The next one must complete, or a
-            // steady flow of subscribers would keep the others from ever advancing. A request without a wait takes a
-            // new read version, and so reaches the goal unless changes end it earlier.
+            // steady flow of subscribers would keep the others from ever advancing. A request for a goal does not wait,
+            // and reaches it unless changes end it earlier.
+            let goal = *self.goal();
             let wait = match std::mem::take(&mut was_cancelled) {
-                _ if after < *self.goal() => Duration::ZERO,
+                _ if after < goal => Duration::ZERO,
                 true => BRIEF,
                 false => POLL,
+            };
+            let request = if after < goal {
+                Either::Left(database.row_changes_towards(
+                    &ranges,
+                    after,
+                    Some(goal),
+                    None,
+                    FETCH_TIMEOUT,
+                ))
+            } else {
+                Either::Right(database.prompt_row_changes(&ranges, after, wait, FETCH_TIMEOUT))
             };
             let response = tokio::select! {
                 biased;
@@ -95,7 +108,7 @@ impl Feed {
                     age = None;
                     continue;
                 }
-                response = database.prompt_row_changes(&ranges, after, wait, FETCH_TIMEOUT) => response,
+                response = request => response,
             };
             match response {
                 Ok(answer) => {

@@ -193,7 +193,7 @@ impl RangeWatch {
         {
             let Some(subscription) = &mut self.subscription else {
                 // Boxed, because most watches are waiting for the feed and need not carry this future.
-                Box::pin(self.catch_up()).await?;
+                Box::pin(self.catch_up(goal)).await?;
                 continue;
             };
             match timeout(within, subscription.next(goal)).await {
@@ -358,7 +358,7 @@ impl RangeWatch {
     }
 
     /// Fetches one batch of past changes, and subscribes to the feed if it was the last.
-    async fn catch_up(&mut self) -> Result<(), Failure> {
+    async fn catch_up(&mut self, goal: Option<Version>) -> Result<(), Failure> {
         // The watcher must move to the primary, which it would not do while it waits for a lost shard.
         let topology = self.feeds.database.topology();
         if let Some(refusal) = topology.and_then(|it| plinth_api::standby::refusal(it.fence()?)) {
@@ -376,6 +376,7 @@ impl RangeWatch {
         let request = Request {
             range: self.permit.range.clone(),
             after: self.at,
+            goal,
             needs_previous: self.previous == PreviousRows::All,
             filter: self.filter,
             group: self.group.clone(),

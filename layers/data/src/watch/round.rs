@@ -35,6 +35,8 @@ const BATCH_BYTES: usize = 512 << 10;
 pub(super) struct Request {
     pub(super) range: KeyRange,
     pub(super) after: Version,
+    /// A committed version that the watcher needs to reach, if it does not need the latest.
+    pub(super) goal: Option<Version>,
     pub(super) needs_previous: bool,
     pub(super) filter: Option<ChangeFilter>,
     pub(super) group: WatchGroup,
@@ -78,6 +80,8 @@ struct Round {
     spans: Vec<Span>,
     /// The filter that all members have in common, if any.
     filter: Option<ChangeFilter>,
+    /// The highest goal of the members, if all have one. The round then needs no read version.
+    goal: Option<Version>,
     start: Version,
     /// The spans have all their changes after `start` and up to here.
     end: Version,
@@ -141,6 +145,7 @@ impl Round {
         let requests = || members.iter().map(|(member, _)| &member.request);
         let start = requests().map(|it| it.after).min()?;
         let filter = requests().map(|it| it.filter).reduce(|a, b| a.filter(|_| a == b))?;
+        let goal = requests().try_fold(Version::ZERO, |highest, it| Some(highest.max(it.goal?)));
         let keys: RangeSet = requests().map(|it| &it.range).collect();
         let with_previous: RangeSet =
             requests().filter(|it| it.needs_previous).map(|it| &it.range).collect();
@@ -149,7 +154,7 @@ impl Round {
             let needs_previous = with_previous.within(&keys).next().is_some();
             Span { keys, needs_previous, changes: Vec::new(), bytes: 0 }
         });
-        Some(Round { spans: spans.collect(), filter, start, end: start, is_current: false })
+        Some(Round { spans: spans.collect(), filter, goal, start, end: start, is_current: false })
     }
 
     /// Collects about `limit` bytes. A shared round joins several pages, or each of many members would get its changes one by
@@ -167,12 +172,15 @@ impl Round {
 
         // A storage waits for the latest commit only if it has nothing to send. One member's changes must not keep another
         // from seeing a commit that preceded its request.
-        let latest =
-            if is_shared { database.read_version(FETCH_TIMEOUT).await? } else { Version::ZERO };
+        let latest = match self.goal {
+            _ if !is_shared => Version::ZERO,
+            Some(goal) => goal,
+            None => database.read_version(FETCH_TIMEOUT).await?,
+        };
 
         loop {
             let page = match database
-                .filtered_row_changes(&ranges, self.end, self.filter, FETCH_TIMEOUT)
+                .row_changes_towards(&ranges, self.end, self.goal, self.filter, FETCH_TIMEOUT)
                 .await
             {
                 Ok(page) => page,

@@ -47,6 +47,16 @@ const TOLERATED_LAG: u64 = VERSIONS_PER_SECOND / 5;
 /// The age up to which a cached read version spares a waiting call the request for a new one.
 const CACHED_AGE: Duration = Duration::from_secs(1);
 
+/// The variants of a request for changes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FeedOptions {
+    /// True if a large deletion in the ranges ends the wait.
+    pub(crate) is_prompt: bool,
+    pub(crate) filter: Option<ChangeFilter>,
+    /// A committed version that the response need not exceed. It takes the place of a read version.
+    pub(crate) goal: Option<Version>,
+}
+
 /// Fetches the changes of ranges.
 pub(crate) struct ChangeFeed {
     env: Env,
@@ -59,16 +69,14 @@ impl ChangeFeed {
         ChangeFeed { env: env.clone(), versions: versions.clone(), replicas: Arc::clone(replicas) }
     }
 
-    /// Returns the committed changes of ranges after a version, and waits up to `wait` for the first. With `is_prompt`, a large
-    /// deletion in the ranges ends that wait.
+    /// Returns the committed changes of ranges after a version, and waits up to `wait` for the first.
     pub(crate) async fn changes(
         &self,
         ranges: &[KeyRange],
         after: Version,
         wait: Duration,
         within: Duration,
-        is_prompt: bool,
-        filter: Option<ChangeFilter>,
+        FeedOptions { is_prompt, filter, goal }: FeedOptions,
     ) -> Result<RowChanges, ClientError> {
         let deadline = Deadline::after(wait + within);
         let mut attempts = Attempts::new(&self.env.followed, deadline);
@@ -76,7 +84,11 @@ impl ChangeFeed {
         loop {
             let (topology, left) = attempts.next().await?;
             check_origin(&topology, after)?;
-            let read_version = match self.feed_version(&topology, after, wait, left).await? {
+            let read_version = match goal {
+                Some(goal) => Attempt::Done(goal),
+                None => self.feed_version(&topology, after, wait, left).await?,
+            };
+            let read_version = match read_version {
                 Attempt::Done(version) => version,
                 Attempt::Again(why) => {
                     attempts.failed(why);
