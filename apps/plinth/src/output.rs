@@ -6,6 +6,7 @@ pub(crate) mod backups;
 pub(crate) mod cells;
 mod error;
 pub(crate) mod escapes;
+mod optimisation;
 pub(crate) mod progress;
 mod standby;
 mod stream;
@@ -19,6 +20,7 @@ pub(crate) use plinth_node::errors::with_sources;
 use plinth_telemetry::escape_controls;
 
 pub(crate) use error::{ErrorKind, print_error, set_json_errors};
+pub(crate) use optimisation::slow_build_notice;
 pub(crate) use standby::standby_role;
 pub(crate) use stream::{Stream, stderr, stdout};
 

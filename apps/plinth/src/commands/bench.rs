@@ -164,6 +164,9 @@ async fn run(world: &Runtime, load: Load, args: &BenchArgs) -> anyhow::Result<Ex
             Err(error) => return Err(error.into()),
         }
     }
+    if let Some(notice) = output::slow_build_notice() {
+        note!("plinth: {notice}");
+    }
     let report = drive(world, load).await?;
     output::say(&if args.json { serde_json::to_string(&report)? } else { describe(&report) });
     let absent = ErrorCode::KeyNotFound.as_str();

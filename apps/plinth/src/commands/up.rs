@@ -1,4 +1,4 @@
-//! `plinth up`: a cluster on this machine, every service a process of its own.
+//! `plinth up`: a cluster on this machine, by default with a process for each service.
 
 mod detach;
 mod etcd_settings;
@@ -103,6 +103,9 @@ async fn run(
             return Err(error);
         }
     };
+    if let Some(notice) = output::slow_build_notice() {
+        voice.progress(notice);
+    }
     let jaeger_url = jaeger.as_ref().map(Jaeger::url);
     voice.ready(&ready.report(started.elapsed(), jaeger_url), &cluster, args.start.json);
     let outcome = tokio::select! {
