@@ -27,6 +27,7 @@ pub enum Joining {
 pub struct Machines {
     directory: PathBuf,
     joining: Joining,
+    is_one_process: bool,
     coordinators: BTreeMap<u32, u16>,
     running: BTreeMap<u32, Process>,
     http: Client,
@@ -55,7 +56,22 @@ impl Machines {
         let http = crate::client()?;
         let directory = directory.to_owned();
         let (running, is_prepared) = Default::default();
-        Ok(Machines { directory, joining, coordinators, running, http, is_prepared })
+        let is_one_process = true;
+        Ok(Machines {
+            directory,
+            joining,
+            is_one_process,
+            coordinators,
+            running,
+            http,
+            is_prepared,
+        })
+    }
+
+    /// Chooses the form of the machines that start from now on. By default each is one process, as in production. A test
+    /// that signals single workers, or reads their log files, needs separate ones.
+    pub fn set_one_process(&mut self, is_one_process: bool) {
+        self.is_one_process = is_one_process;
     }
 
     /// The command that starts a machine with its data in a directory. It ends with its standard input. The first
@@ -68,6 +84,14 @@ impl Machines {
             prepare(&executable()?, data)?;
         }
 
+        let mut command = self.joining_command(machine, data)?;
+        if !self.is_one_process {
+            command.arg("--one-process=false");
+        }
+        Ok(command)
+    }
+
+    fn joining_command(&self, machine: u32, data: &Path) -> anyhow::Result<Command> {
         let node = format!("node-{machine}");
         if self.joining == Joining::ClusterFile {
             return test_node(&self.directory, &node, data);

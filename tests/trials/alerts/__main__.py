@@ -162,7 +162,7 @@ def main() -> None:
             check_healthy(prometheus, rules)
 
             processes = [it for it in cluster.get("/v1/processes")["processes"] if it["node"] == nodes.names[2]]
-            disk_users = [it["os_pid"] for it in processes if it["service"].startswith(("log-", "storage-"))]
+            disk_users = sorted({it["os_pid"] for it in processes if it["service"].startswith(("log-", "storage-"))})
             check_faults(prometheus, nodes, disk_users, directory)
 
 

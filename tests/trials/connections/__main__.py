@@ -163,7 +163,8 @@ def main() -> int:
     status = 0
     with tempfile.TemporaryDirectory() as directory:
         cluster = Cluster(arguments.plinth, Path(directory) / "plinth", etcd_port=ETCD_PORT)
-        nodes = Nodes(cluster, f"--memory={NODE_MEMORY}")
+        # The trial measures the gateway alone, and gives it all open files.
+        nodes = Nodes(cluster, f"--memory={NODE_MEMORY}", "--one-process=false")
         try:
             with nodes.up():
                 asyncio.run(Trial(nodes, arguments.connections, arguments.ttl).run())

@@ -54,7 +54,8 @@ class Site(Cluster):
 
     def start(self, *flags: str) -> None:
         log = self.directory.with_suffix(".log")
-        up = running(self.up_command(*flags), log, grace_seconds=60, pipe_stdout=True, env=self.environment)
+        command = self.up_command("--one-process", *flags)
+        up = running(command, log, grace_seconds=60, pipe_stdout=True, env=self.environment)
         self._up = self._lifetime.enter_context(up)
 
     def await_ready(self) -> None:

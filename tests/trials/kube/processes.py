@@ -34,7 +34,8 @@ class Plinth(Cluster):
 
     @contextlib.contextmanager
     def up(self, *flags: str) -> Iterator[None]:
-        with running(self.up_command(*flags), self.directory.with_suffix(".log"), pipe_stdout=True) as process:
+        command = self.up_command("--one-process", *flags)
+        with running(command, self.directory.with_suffix(".log"), pipe_stdout=True) as process:
             is_ready = self.reports_ready(process, TIMEOUT_SECONDS)
             check(is_ready and process.poll() is None, "Plinth starts", f"exit status {process.poll()}")
             yield

@@ -194,7 +194,7 @@ async fn commits(driving: &Driving, count: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Kills every process of the node that has a process with this role.
+/// Kills the node that has a service with this role.
 async fn node_gaps(bench: &Bench, name: &str, role: &str) -> anyhow::Result<Gaps> {
     eprintln!("bench: plinth: kill -9 of the {name}'s node, {} times", bench.extent.kills);
     let mut gaps = Gaps::new(format!("plinth: the {name}'s whole node"));
@@ -206,18 +206,16 @@ async fn node_gaps(bench: &Bench, name: &str, role: &str) -> anyhow::Result<Gaps
 
         let rows = plinth.settled().await?;
         let holder = rows.iter().find(|row| row.role == role);
-        let node = &holder.with_context(|| format!("no {name}"))?.node;
-        let (victims, survivors): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.node == *node);
-        let gateway = survivors.iter().find(|row| plinth.urls().contains(&row.url));
+        let process = holder.with_context(|| format!("no {name}"))?.os_pid;
+        let mut survivors = rows.iter().filter(|row| row.os_pid != process);
+        let gateway = survivors.find(|row| plinth.urls().contains(&row.url));
         let mut driving = begin(bench, Protocol::Plinth, &gateway.context("no gateway")?.url)?;
         commits(&driving, STEADY).await?;
 
-        // The node must stay down, so neither `plinth up` nor its foreman may restart anything.
-        let foreman = victims.iter().find(|row| row.service.starts_with("foreman"));
-        let supervisors = [plinth.root(), foreman.context("no foreman")?.os_pid];
-        let paused = Paused::new(&supervisors)?;
+        // The node must stay down, so `plinth up` may not restart it.
+        let paused = Paused::new(&[plinth.root()])?;
         driving.reset();
-        processes::kill_all(&victims.iter().map(|row| row.os_pid).collect::<Vec<_>>()).await?;
+        processes::kill_all(&[process]).await?;
         commits(&driving, STEADY).await?;
         gaps.add(&mut driving, Vec::new());
 
@@ -230,7 +228,7 @@ async fn node_gaps(bench: &Bench, name: &str, role: &str) -> anyhow::Result<Gaps
 
 async fn plinth_gaps(bench: &Bench) -> anyhow::Result<Vec<Gaps>> {
     let directory = bench.fresh("failures-plinth")?;
-    let mut plinth = Plinth::start(&bench.plinth, &directory)?;
+    let mut plinth = Plinth::start_separate(&bench.plinth, &directory)?;
     plinth.settled().await?;
     let client_gateway = plinth.urls().first().cloned().context("no gateway")?;
     let mut driving = begin(bench, Protocol::Plinth, &client_gateway)?;

@@ -39,7 +39,13 @@ pub(crate) struct Plinth {
 }
 
 impl Plinth {
+    /// Starts the production form.
     pub(crate) fn start(executable: &Path, directory: &Path) -> anyhow::Result<Plinth> {
+        Plinth::spawn(executable, directory, adjacent_ports(3)?, &["--one-process"])
+    }
+
+    /// Starts a process for each service, so that one can be killed alone.
+    pub(crate) fn start_separate(executable: &Path, directory: &Path) -> anyhow::Result<Plinth> {
         Plinth::spawn(executable, directory, adjacent_ports(3)?, &[])
     }
 

@@ -206,11 +206,14 @@ fn a_copy_does_not_take_over_from_orphaned_workers(joining: Joining) -> Outcome 
     let base = tempfile::tempdir()?;
     let (original, copy) = (base.path().join("node-1"), base.path().join("copy"));
     let mut machines = Machines::joining_by(joining, base.path(), 1)?;
+    machines.set_one_process(false);
     let url = start_and_copy(&mut machines, base.path())?;
     let later = format!("{url}-later");
     client()?.put(&later).body("original").send()?.error_for_status()?;
     let first = foreman_of(&machines, "node-1")?;
     signal(first, Signal::KILL)?;
+    // As after an upgrade, the next foreman would run its own workers as tasks.
+    machines.set_one_process(true);
 
     // The original's next foreman takes the workers over, with the commit that the copy lacks.
     let outcome = is_turned_away(&machines, joining, 1, &copy).and_then(|()| {

@@ -27,6 +27,7 @@ struct Operator<'a> {
 impl Operator<'_> {
     fn start(directory: &Path) -> anyhow::Result<Operator<'_>> {
         let mut machines = Machines::new(directory, 3)?;
+        machines.set_one_process(false);
         (1..=3).try_for_each(|machine| machines.start(machine))?;
         let gateway = eventually("the gateway of node-1", || {
             let Processes { processes } = machines.get_json(1, "/v1/processes")?;

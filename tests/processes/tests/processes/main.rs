@@ -38,6 +38,7 @@ mod metrics;
 mod mistakes;
 mod model;
 mod nodes;
+mod one_process;
 mod parameters;
 mod recover;
 mod replicas;

@@ -129,10 +129,13 @@ fn a_gateway_starts_once_its_port_is_free() -> Outcome {
     let held = TcpListener::bind((Ipv4Addr::LOCALHOST, free_port()?))?;
     let (address, data) = (held.local_addr()?.to_string(), directory.path().join("data"));
     // The node stops when its standard input is closed, by `wait` or by dropping `node`.
-    let mut node = machines.command(1, &data)?.args(["--gateway-bind", &address]).spawn()?;
+    let (mut command, output) = (machines.command(1, &data)?, directory.path().join("output"));
+    command.args(["--gateway-bind", &address]).stderr(std::fs::File::create(&output)?);
+    let mut node = command.spawn()?;
     eventually("repeated attempts", || {
-        let log = std::fs::read_to_string(data.join("gateway-1.log"))?;
-        ensure!(log.matches("the process ends").count() >= 2 && log.contains("in use"), "{log}");
+        let log = std::fs::read_to_string(&output)?;
+        let ends = log.lines().filter(|line| line.contains("a worker has ended"));
+        ensure!(ends.filter(|line| line.contains("in use")).count() >= 2, "{log}");
         Ok(())
     })?;
     drop(held);

@@ -152,11 +152,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the anonymous memory of the largest gateway, in MiB.
-    pub(super) fn gateway_mib(&self) -> u64 {
+    /// Returns the anonymous memory of the largest node, in MiB.
+    pub(super) fn node_mib(&self) -> u64 {
         let anonymous_kib = |process: u32| {
-            let command = std::fs::read_to_string(format!("/proc/{process}/cmdline")).ok()?;
-            command.split('\0').nth(1).filter(|subcommand| *subcommand == "gateway")?;
             let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
             status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse::<u64>().ok()
         };

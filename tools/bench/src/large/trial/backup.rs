@@ -28,7 +28,7 @@ impl Trial<'_> {
         self.status.get::<BackupStatus>("/v1/backup").await?.continuous.context("the backup is off")
     }
 
-    /// Runs `work`, and returns its result with the largest gateway's peak memory and the backup's greatest delay.
+    /// Runs `work`, and returns its result with the largest node's peak memory and the backup's greatest delay.
     async fn sampling<T>(
         &self,
         work: impl Future<Output = anyhow::Result<T>>,
@@ -36,7 +36,7 @@ impl Trial<'_> {
         let (mib, behind_ms) = (Cell::new(0), Cell::new(0));
         let sample = async || -> Infallible {
             loop {
-                mib.update(|peak| peak.max(self.cluster.gateway_mib()));
+                mib.update(|peak| peak.max(self.cluster.node_mib()));
                 let behind = self.backup_status().await.map_or(0, |status| status.behind_ms);
                 behind_ms.update(|peak| peak.max(behind));
                 sleep(SAMPLE_INTERVAL).await;
@@ -75,7 +75,7 @@ impl Trial<'_> {
         self.cluster.administer(&["backup", "stop"]).await?;
         let after = puts().await?;
 
-        let result = format!("{seconds:.1} s, {megabytes} MB, largest gateway {mib} MiB");
+        let result = format!("{seconds:.1} s, {megabytes} MB, largest node {mib} MiB");
         self.results.note(&format!("first snapshot of {keys} keys"), result);
         let ratio = 2.0 * with.per_second / (before.per_second + after.per_second);
         let [before, during, after] = [before, with.clone(), after].map(|figure| figure.per_second);
@@ -113,7 +113,7 @@ impl Trial<'_> {
         let ((), mib, _) = self.sampling(restoring).await?;
         let seconds = started.elapsed().as_secs_f64();
         let rate = *keys as f64 / seconds;
-        let result = format!("{seconds:.1} s, {rate:.0} keys/s, largest gateway {mib} MiB");
+        let result = format!("{seconds:.1} s, {rate:.0} keys/s, largest node {mib} MiB");
         self.results.check(
             &format!("restore of {keys} keys"),
             result,
