@@ -15,6 +15,7 @@ use crate::commands::backup::BackupArgs;
 use crate::commands::bench::flags::BenchArgs;
 use crate::commands::certs::flags::CertsArgs;
 use crate::commands::check::CheckArgs;
+use crate::commands::compare::CompareArgs;
 use crate::commands::config::flags::ConfigArgs;
 use crate::commands::delete::DeleteArgs;
 use crate::commands::demote::DemoteArgs;
@@ -159,6 +160,8 @@ pub enum Command {
     Export(ExportArgs),
     /// Reads keys from an export of Plinth, etcd or Consul, or from a snapshot of etcd
     Import(ImportArgs),
+    /// Names the differences from a running etcd; exits with 4 if there are any
+    Compare(CompareArgs),
     /// Opens an interactive shell with transactions
     Shell(ShellArgs),
     /// Prints a shell completion script

@@ -8,6 +8,7 @@ pub(crate) mod backup;
 pub(crate) mod bench;
 pub(crate) mod certs;
 pub(crate) mod check;
+pub(crate) mod compare;
 pub(crate) mod config;
 pub(crate) mod delete;
 pub(crate) mod demote;

@@ -1,9 +1,10 @@
-//! Reads keys and everybody's leases for a snapshot.
+//! Reads keys and everybody's leases for a snapshot or a comparison.
 
 use std::collections::BTreeSet;
 
 use plinth_access::errors::failed;
 use plinth_api::ErrorCode;
+use plinth_api::import::comparison::{ComparedLease, ComparedLeases};
 use plinth_api::leases::{LeaseId, Ttl};
 use plinth_client::{Lease, RowPage, StoredClock};
 use plinth_service::Failure;
@@ -11,7 +12,7 @@ use plinth_system_config::Permission;
 use plinth_types::{Key, KeyRange, KeyRow, Version};
 
 use super::engine::Scoped;
-use super::lease_ids::is_etcd_lease;
+use super::lease_ids::{etcd_lease_id, is_etcd_lease};
 use super::reader::PAGE_ROWS;
 use super::view::View;
 
@@ -71,7 +72,7 @@ impl<'a> Copier<'a> {
         let mut rows = Vec::new();
         let mut rest = Some(StoredClock::rows());
         while let Some(range) = rest {
-            let page = self.system_rows(&range, version).await?;
+            let page = self.stored_rows(&range, version).await?;
             rows.extend(page.rows.into_iter().map(|found| (found.key, found.row.value)));
             rest = page.rest;
         }
@@ -85,8 +86,7 @@ impl<'a> Copier<'a> {
         cursor: &LeaseCursor,
         selection: Option<&BTreeSet<LeaseId>>,
     ) -> Result<LeasePage, Failure> {
-        let page = self.system_rows(&cursor.0, at.version).await?;
-        let damaged = || Failure::new(ErrorCode::Damaged, "the record of a lease is unreadable");
+        let page = self.stored_rows(&cursor.0, at.version).await?;
 
         let (mut ttls, mut native) = (Vec::new(), Vec::new());
         for KeyRow { key, row } in &page.rows {
@@ -110,8 +110,43 @@ impl<'a> Copier<'a> {
         Ok(LeasePage { ttls, unread: page.rest.map(LeaseCursor) })
     }
 
-    async fn system_rows(&self, range: &KeyRange, version: Version) -> Result<RowPage, Failure> {
+    /// Reads the next leases of etcd's API at the latest version.
+    pub async fn etcd_leases(&self, from: Option<LeaseId>) -> Result<ComparedLeases, Failure> {
+        let LeaseCursor(mut records) = LeaseCursor::first();
+        if let Some(id) = from {
+            records.from = Lease::record_key(id);
+        }
+        let page = self.stored_rows(&records, self.0.read_version().await?).await?;
+
+        let (mut leases, mut last) = (Vec::new(), None);
+        for KeyRow { key, row } in &page.rows {
+            let id = Lease::id_in(key.as_bytes()).ok_or_else(damaged)?;
+            if is_etcd_lease(id) {
+                let ttl = Lease::full_ttl(&row.value).ok_or_else(damaged)?;
+                leases.push(ComparedLease { id: etcd_lease_id(id), ttl });
+            }
+            last = Some(id);
+        }
+
+        // All records are in one shard, so a page that is not the last has some.
+        let next = match (page.rest, last) {
+            (Some(_), Some(last)) => last.0.checked_add(1).map(LeaseId),
+            _ => None,
+        };
+        Ok(ComparedLeases { leases, next })
+    }
+
+    /// Reads the first rows of a range at a recent version. The caller must keep within the copier's keys and the rows of leases.
+    pub async fn stored_rows(
+        &self,
+        range: &KeyRange,
+        version: Version,
+    ) -> Result<RowPage, Failure> {
         let page = self.0.database().scan_rows(range, version, PAGE_ROWS, self.0.deadline());
         page.await.map_err(failed)
     }
+}
+
+fn damaged() -> Failure {
+    Failure::new(ErrorCode::Damaged, "the record of a lease is unreadable")
 }

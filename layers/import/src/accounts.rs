@@ -8,6 +8,8 @@
 //!
 //! The import of a prefix adds only that tenant's users and roles. It changes no existing one, and never moves the switch.
 
+mod differences;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
@@ -18,6 +20,8 @@ use plinth_client::Topology;
 use plinth_service::Failure;
 use plinth_system_config::{ANONYMOUS, Account, AccountChange, ROOT_ROLE, Role, User};
 use plinth_types::{Key, UserName};
+
+pub use self::differences::ClusterAccounts;
 
 /// The most names in one warning.
 const LISTED_NAMES: usize = 10;

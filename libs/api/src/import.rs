@@ -7,6 +7,7 @@
 //! of each key. The revisions that created the keys are kept.
 
 mod changes;
+pub mod comparison;
 mod tenant;
 
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@
 //! reports the count up to which all are imported, which is the `--skip` that continues the import.
 
 mod batch;
-mod etcd;
+pub(super) mod etcd;
 mod existing;
 pub(crate) mod flags;
 mod leases;

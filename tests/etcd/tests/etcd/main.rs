@@ -11,6 +11,7 @@ mod bursts;
 mod cases;
 mod certificates;
 mod commands;
+mod compare;
 mod concurrency;
 mod differences;
 mod failures;

@@ -9,11 +9,11 @@
 //! the import is the last change of each key, and it brings only its own leases, users and roles.
 
 mod channel;
-mod client;
+pub(crate) mod client;
 mod live;
 mod snapshot;
 mod source;
-mod users;
+pub(crate) mod users;
 mod versions;
 
 use std::collections::VecDeque;

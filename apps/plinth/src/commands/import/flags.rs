@@ -13,6 +13,7 @@ use crate::flags::{ConfirmArgs, ESCAPED_HELP, KeyArgs, durations};
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("escaped", |flag| flag.help(ESCAPED_HELP)),
+    mut_arg("from_etcd", |flag| flag.conflicts_with_all(["format", "into", "overwrite", "skip", "etcd_ttl"])),
     after_help = "An export adds its keys, and stops at a key that has another value unless you give --overwrite. A snapshot of etcd and --from-etcd keep revisions and leases, and need an empty cluster, which serves no data until the import has finished. With --prefix, they also join a cluster that has other keys or a backup: see --tenant. If an import is interrupted, run it again, or use --abandon."
 )]
 pub struct ImportArgs {
@@ -20,7 +21,7 @@ pub struct ImportArgs {
     #[command(flatten)]
     pub common: KeyArgs,
     /// An export, or a file of `etcdctl snapshot save`. It may be compressed with gzip; - reads standard input
-    #[arg(required_unless_present_any = ["from_etcd", "abandon"])]
+    #[arg(required_unless_present_any = ["from_etcd", "abandon"], conflicts_with_all = ["from_etcd", "etcd_cacert", "etcd_cert", "etcd_user"])]
     pub file: Option<PathBuf>,
     /// The format; by default it is detected from the contents
     #[arg(long)]
@@ -68,24 +69,24 @@ pub struct ImportArgs {
     pub etcd: EtcdSourceArgs,
 }
 
-/// The flags that select the etcd to import, and the credentials for it.
+/// The flags that select a running etcd, and the credentials for it.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Importing a running etcd")]
+#[command(next_help_heading = "A running etcd")]
 pub struct EtcdSourceArgs {
-    /// Import the etcd with this client URL, keeping its revisions, leases and users
-    #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format", "into", "overwrite", "skip", "etcd_ttl"])]
+    /// The client URL of etcd, or those of several members, separated by commas
+    #[arg(long, value_name = "URL")]
     pub from_etcd: Option<String>,
     /// PEM file with the authority of etcd's certificate; by default the system's authorities are trusted
-    #[arg(long, value_name = "FILE", conflicts_with = "file")]
+    #[arg(long, value_name = "FILE")]
     pub etcd_cacert: Option<PathBuf>,
     /// PEM file with a client certificate for etcd
-    #[arg(long, value_name = "FILE", requires = "etcd_key", conflicts_with = "file")]
+    #[arg(long, value_name = "FILE", requires = "etcd_key")]
     pub etcd_cert: Option<PathBuf>,
     /// PEM file with the key of that certificate
     #[arg(long, value_name = "FILE", requires = "etcd_cert")]
     pub etcd_key: Option<PathBuf>,
     /// A user of etcd with the role root
-    #[arg(long, value_name = "NAME", requires = "etcd_password_file", conflicts_with = "file")]
+    #[arg(long, value_name = "NAME", requires = "etcd_password_file")]
     pub etcd_user: Option<String>,
     /// File with that user's password
     #[arg(long, value_name = "FILE", requires = "etcd_user")]

@@ -8,6 +8,7 @@ mod backup;
 mod check;
 mod client_trust;
 mod cluster;
+mod comparison;
 mod events;
 mod export;
 mod import;
@@ -34,6 +35,7 @@ pub(super) fn routes() -> Routes<HttpGateway> {
         .merge(backup::routes())
         .merge(standby::routes())
         .merge(import::routes())
+        .merge(comparison::routes())
         .merge(read_only::routes())
         .merge(export::routes())
         .merge(members::routes())

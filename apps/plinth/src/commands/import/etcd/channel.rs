@@ -35,18 +35,32 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// HTTP/2's default window of 64 KiB would need a round trip for every few values.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// A server, which is connected to when needed.
+/// The members of an etcd, one of which is connected to when needed.
 pub(super) struct Channel {
     executor: tokio::runtime::Runtime,
-    endpoint: Endpoint,
+    /// Never empty. The first is in use.
+    endpoints: Vec<Endpoint>,
     connection: Option<Connection>,
 }
 
 impl Channel {
     /// Checks the flags and reads the certificates, without connecting.
-    pub(super) fn new(url: &str, args: &EtcdSourceArgs) -> anyhow::Result<Channel> {
+    pub(super) fn new(urls: &str, args: &EtcdSourceArgs) -> anyhow::Result<Channel> {
         let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(Channel { executor, endpoint: Endpoint::new(url, args)?, connection: None })
+        let endpoints: anyhow::Result<_> =
+            urls.split(',').map(|url| Endpoint::new(url, args)).collect();
+        Ok(Channel { executor, endpoints: endpoints?, connection: None })
+    }
+
+    /// Returns the number of members.
+    pub(super) fn members(&self) -> usize {
+        self.endpoints.len()
+    }
+
+    /// Sends further calls to the next member.
+    pub(super) fn leave_member(&mut self) {
+        self.connection = None;
+        self.endpoints.rotate_left(1);
     }
 
     /// Calls a method such as `/etcdserverpb.KV/Range`. After a transport error, the next call connects again.
@@ -56,11 +70,11 @@ impl Channel {
         token: Option<&str>,
         request: &impl Message,
     ) -> Result<Response, CallError> {
-        let Channel { executor, endpoint, connection } = self;
+        let Channel { executor, endpoints, connection } = self;
         executor.block_on(async {
             let open = match connection.take() {
                 Some(open) => open,
-                None => timeout(CONNECT_TIMEOUT, endpoint.connect(executor))
+                None => timeout(CONNECT_TIMEOUT, endpoints[0].connect(executor))
                     .await
                     .context("no connection in time")??,
             };
@@ -77,7 +91,7 @@ impl Channel {
     /// Saves a snapshot in a temporary file without a name. The inner error is that of the disk, which no retry cures.
     pub(super) fn snapshot(&self, token: Option<&str>) -> Result<io::Result<File>, CallError> {
         self.executor.block_on(async {
-            let connecting = timeout(CONNECT_TIMEOUT, self.endpoint.connect(&self.executor));
+            let connecting = timeout(CONNECT_TIMEOUT, self.endpoints[0].connect(&self.executor));
             let connection = connecting.await.context("no connection in time")??;
             let request = SnapshotRequest::default();
             let call = connection.download("/etcdserverpb.Maintenance/Snapshot", token, &request);
@@ -111,11 +125,10 @@ struct Endpoint {
 impl Endpoint {
     /// Like etcdctl, uses TLS for a bare `host:port` if a certificate is given.
     fn new(url: &str, args: &EtcdSourceArgs) -> anyhow::Result<Endpoint> {
-        const FORM: &str =
-            "--from-etcd must be one URL of the form http://host:port or https://host:port";
+        const FORM: &str = "--from-etcd must be URLs of the form http://host:port or https://host:port, separated by commas";
         let uri: Uri = url.parse().ok().context(FORM)?;
         let host = uri.host().context(FORM)?;
-        ensure!(matches!(uri.path(), "" | "/") && !url.contains(['@', ',']), FORM);
+        ensure!(matches!(uri.path(), "" | "/") && !url.contains('@'), FORM);
         let has_files = args.etcd_cacert.is_some() || args.etcd_cert.is_some();
         let is_encrypted = match uri.scheme_str() {
             Some("http") if has_files => bail!("certificates need an https:// URL in --from-etcd"),

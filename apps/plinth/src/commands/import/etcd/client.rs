@@ -9,10 +9,11 @@ use bytes::Bytes;
 use plinth_etcd::{
     AuthRolesResponse, AuthUsersResponse, AuthenticateRequest, AuthenticateResponse, KeyValue,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    RangeRequest, RangeResponse,
+    RangeRequest, RangeResponse, Status,
 };
 use plinth_etcd_snapshot::{Accounts, accounts_of};
 use plinth_grpc::CallError;
+use plinth_types::Key;
 use prost::Message;
 
 use super::channel::Channel;
@@ -25,7 +26,7 @@ const PAGE_BYTES: usize = 8 << 20;
 const FIRST_PAGE_KEYS: usize = 16;
 const PAGE_KEYS: usize = 500;
 /// A call is retried for about as long as etcd needs to elect a leader or to restart.
-const RETRIES: u32 = 10;
+const RETRIES: usize = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 const PERMISSION_DENIED: u32 = 7;
@@ -34,7 +35,7 @@ const UNAVAILABLE: u32 = 14;
 const UNAUTHENTICATED: u32 = 16;
 
 /// The keys with a prefix in an etcd, and all its leases.
-pub(super) struct Client {
+pub(crate) struct Client {
     channel: Channel,
     url: String,
     login: Option<AuthenticateRequest>,
@@ -47,7 +48,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(args: &EtcdSourceArgs, prefix: &[u8]) -> Result<Client, Refused> {
+    pub(crate) fn new(args: &EtcdSourceArgs, prefix: &[u8]) -> Result<Client, Refused> {
         let url = args.from_etcd.clone().unwrap_or_default();
         let usage = |error: anyhow::Error| Refused::new(USAGE, format!("{error:#}"));
         let channel = Channel::new(&url, args).map_err(usage)?;
@@ -95,21 +96,47 @@ impl Client {
         }
     }
 
-    /// Returns the ids of the leases that exist now, or none if the caller may not read the keys of all leases. The scan
-    /// then still finds the leases of the imported keys.
-    pub(super) fn lease_ids(&mut self) -> Result<Vec<i64>, Refused> {
+    /// Returns up to `limit` keys at a revision, from `from` up to `to` or the end of the prefix. Returns `None` if etcd has
+    /// compacted the revision.
+    pub(crate) fn page(
+        &mut self,
+        from: &Key,
+        to: Option<&Key>,
+        revision: i64,
+        limit: usize,
+    ) -> Result<Option<RangeResponse>, Refused> {
+        let mut request = RangeRequest { revision, limit: limit as i64, ..self.keys.clone() };
+        request.key = request.key.max(from.0.clone());
+        if let Some(to) = to {
+            // As an end, a zero byte would select all keys.
+            if to.0 <= request.key {
+                return Ok(Some(RangeResponse::default()));
+            }
+            request.range_end = to.0.clone();
+        }
+
+        self.retry(|channel, token| match channel.call("/etcdserverpb.KV/Range", token, &request) {
+            Err(CallError::Status { message, .. }) if message == Status::COMPACTED.message => {
+                Ok(None)
+            }
+            response => response.map(Some),
+        })
+    }
+
+    /// Returns the ids of the leases that exist now, or `None` if the caller may not read the keys of all leases.
+    pub(crate) fn lease_ids(&mut self) -> Result<Option<Vec<i64>>, Refused> {
         self.retry(|channel, token| {
             let method = "/etcdserverpb.Lease/LeaseLeases";
             match channel.call::<LeaseLeasesResponse>(method, token, &LeaseLeasesRequest::default())
             {
-                Err(CallError::Status { code: PERMISSION_DENIED, .. }) => Ok(Vec::new()),
-                response => Ok(response?.leases.iter().map(|lease| lease.id).collect()),
+                Err(CallError::Status { code: PERMISSION_DENIED, .. }) => Ok(None),
+                response => Ok(Some(response?.leases.iter().map(|lease| lease.id).collect())),
             }
         })
     }
 
     /// Returns a lease's times. Its `ttl` is −1 if it has ended.
-    pub(super) fn lease(&mut self, id: i64) -> Result<LeaseTimeToLiveResponse, Refused> {
+    pub(crate) fn lease(&mut self, id: i64) -> Result<LeaseTimeToLiveResponse, Refused> {
         self.call(
             "/etcdserverpb.Lease/LeaseTimeToLive",
             &LeaseTimeToLiveRequest { id, keys: false },
@@ -117,7 +144,7 @@ impl Client {
     }
 
     /// Returns the users and roles, or `None` without the role `root`. Only a snapshot has the hashes of their passwords.
-    pub(super) fn accounts(&mut self) -> Result<Option<Accounts>, Refused> {
+    pub(crate) fn accounts(&mut self) -> Result<Option<Accounts>, Refused> {
         match self.has_accounts()? {
             None => return Ok(None),
             Some(false) => return Ok(Some(Accounts::default())),
@@ -173,12 +200,13 @@ impl Client {
         self.retry(|channel, token| channel.call(method, token, request))
     }
 
-    /// Repeats an attempt through elections, restarts and the expiry of its token.
+    /// Repeats an attempt through elections, restarts and the expiry of its token, at each member in turn.
     fn retry<T>(
         &mut self,
         attempt: impl Fn(&mut Channel, Option<&str>) -> Result<T, CallError>,
     ) -> Result<T, Refused> {
-        let mut retries = 0;
+        let (mut retries, members) = (0_usize, self.channel.members());
+        let limit = if self.has_connected { RETRIES * members } else { members - 1 };
         loop {
             let result = self.authenticate();
             match result.and_then(|()| attempt(&mut self.channel, self.token.as_deref())) {
@@ -186,13 +214,16 @@ impl Client {
                     self.has_connected = true;
                     return Ok(response);
                 }
-                Err(error) if !self.has_connected || retries == RETRIES => {
+                Err(error) if retries == limit => {
                     return Err(self.describe(&error));
                 }
                 // The token has expired, or etcd has restarted.
                 Err(CallError::Status { code: UNAUTHENTICATED, .. }) => self.token = None,
                 Err(CallError::Transport(_) | CallError::Status { code: UNAVAILABLE, .. }) => {
-                    std::thread::park_timeout(RETRY_PAUSE);
+                    self.channel.leave_member();
+                    if (retries + 1).is_multiple_of(members) {
+                        std::thread::park_timeout(RETRY_PAUSE);
+                    }
                 }
                 Err(error) => return Err(self.describe(&error)),
             }

@@ -27,7 +27,8 @@ impl LiveEtcd {
         let mut client = Client::new(args, prefix)?;
         Ok(LiveEtcd {
             revision: client.revision()?,
-            leases: client.lease_ids()?.into_iter().collect(),
+            // Without the list, the scan still finds the leases of the imported keys.
+            leases: client.lease_ids()?.into_iter().flatten().collect(),
             has_credentials: args.etcd_user.is_some() || args.etcd_cert.is_some(),
             keys_by_lease: BTreeMap::new(),
             client,

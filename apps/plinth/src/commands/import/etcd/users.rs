@@ -13,7 +13,7 @@ use plinth_types::Key;
 use crate::output::escapes::escape;
 
 /// Returns the accounts, and a warning for each thing that is left out.
-pub(super) fn translate(accounts: Accounts) -> (ImportedAccounts, Vec<String>) {
+pub(crate) fn translate(accounts: Accounts) -> (ImportedAccounts, Vec<String>) {
     let mut imported =
         ImportedAccounts { enabled: accounts.is_enabled, ..ImportedAccounts::default() };
     let mut warnings = Vec::new();
