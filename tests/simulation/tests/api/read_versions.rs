@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures::future::join;
 use plinth_test_simulation::Shape;
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::groups::{call, check, number, requests};
@@ -84,6 +85,26 @@ fn updates_through_gateways_that_watch_need_no_read_versions() {
         // The gateways' periodic work asks for some too.
         let asked = asked?;
         ensure!(asked < UPDATES * 2 / 3, "{asked} read versions for {UPDATES} updates");
+        Ok(())
+    });
+}
+
+/// After a lost update, Kubernetes 1.38 waits until its cache has reached the header's revision, and reads the key there.
+#[test]
+fn a_lost_update_without_a_get_has_the_revision_of_the_write_that_won() {
+    check(None, async |bed| {
+        for client in 0..12 {
+            // The second gateway caches a version at which the compare still holds.
+            let first = call(bed, client + 1, "kv/put", json!({"key": "aG90"})).await?;
+            let winner = call(bed, client, "kv/put", json!({"key": "aG90"})).await?;
+
+            let mut request = update("aG90", number(&first["header"]["revision"]), "", 0);
+            request["failure"] = json!([]);
+            let lost = call(bed, client + 1, "kv/txn", request).await?;
+            let [seen, won] =
+                [&lost, &winner].map(|response| number(&response["header"]["revision"]));
+            ensure!(lost["succeeded"] != true && seen >= won, "{lost} after {winner}");
+        }
         Ok(())
     });
 }
