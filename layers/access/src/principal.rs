@@ -217,6 +217,11 @@ impl Principal {
         if matches!(self.fence, Fence::Importing) { Err(unfinished_import()) } else { Ok(()) }
     }
 
+    /// Returns the caller as it is for the keys of a followed etcd, which the import's fence does not cover.
+    pub fn at_etcd(&self) -> Principal {
+        self.clone().behind(Fence::None)
+    }
+
     /// Requires a write grant on all keys. Only this check passes the fence of an import.
     pub fn may_import(&self) -> Result<(), Failure> {
         let keys = KeyRange::user_keys();

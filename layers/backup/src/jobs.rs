@@ -42,7 +42,7 @@ mod writer;
 
 pub use agent::{Agent, LAST_SEGMENT, Readers, refused};
 pub use backup::{Backup, Original};
-pub use claim::{Claim, Config, Job, JobKind, Record};
+pub use claim::{Claim, Config, Job, JobKind, Record, Update};
 pub use destinations::last_settings;
 pub use env::{Env, Limits, Order, OrderChange, WITHIN};
 pub use flush::{flush, reached};

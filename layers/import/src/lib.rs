@@ -36,8 +36,8 @@
 //! 1. Before the cluster's version is raised, keep the result of [`etcd_history::own_revisions`].
 //! 2. Start an [`EtcdChanges`] at a revision, and [add](EtcdChanges::add) every later event of etcd, up to the revision that the
 //!    cluster has. Its size is bounded, and it can be stored as JSON meanwhile. After a gap in the events, start it anew.
-//! 3. Commit [`EtcdHistory::store`] before the fence is lifted, as [`Importer::finish`] does. If leases could expire behind
-//!    the fence, call [`EtcdHistory::add_expired_keys`] first.
+//! 3. Commit [`EtcdHistory::store`](etcd_history::EtcdHistory::store) before the fence is lifted, as [`Importer::finish`] does. If leases could expire behind
+//!    the fence, call [`add_expired_keys`](etcd_history::EtcdHistory::add_expired_keys) first.
 //!
 //! # Modules, keys and findings
 //!
@@ -85,11 +85,11 @@ use plinth_api::import::{
 use plinth_client::{Database, Lease, LeaseId, RawCommit, check_imported_key};
 use plinth_data::engine::Scoped;
 use plinth_data::errors::invalid;
-use plinth_data::etcd_history::{self, EtcdHistory};
+use plinth_data::etcd_history;
 use plinth_data::lease_ids::stored_lease_id;
 use plinth_service::Failure;
 use plinth_system_config::backup::Import;
-use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Row, Value, Version};
+use plinth_types::{Key, KeyRange, Mutation, Row, Value, Version};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::refusals::{check_prefix, version_floor};
@@ -300,6 +300,12 @@ impl Importer<'_> {
 
     /// Refuses to touch an unfinished import of other keys.
     fn check_scope(&self, position: &Position) -> Result<(), Failure> {
+        if position.fence.is_some() && position.state.as_ref().is_some_and(|it| it.is_followed) {
+            return Err(refused(
+                "the cluster follows an etcd; end that with `plinth follow --stop`",
+            ));
+        }
+
         let is_busy = position.fence.is_some() || position.unfinished().is_some();
         if !is_busy || position.prefix() == self.prefix.as_ref() {
             return Ok(());
@@ -618,21 +624,12 @@ impl Importer<'_> {
         let mut commit = RawCommit::default();
         let mut closed = position.closed(state);
         if closed.prefix.is_none() {
-            let key = Key::from_static(COMPACTED_KEY);
-            commit.reads.push(KeyRange::single(&key));
-            commit.mutations.push(Mutation::Set { key, value: position.version.to_value() });
-
-            // The summary names the start of the history, so that start cannot be chosen when the fence is lifted.
-            if let (Some(changes), Some(own_revisions)) = (changes, closed.own_revisions.clone()) {
-                let mut history =
-                    EtcdHistory { changes, own_revisions, completed: position.version };
-                if let Some(since) = closed.leases_since {
-                    let within = self.scoped.deadline();
-                    history.add_expired_keys(self.database, since, within).await.map_err(failed)?;
-                }
-                closed.history_start = Some(history.completed);
-                commit.mutations.push(history.store());
+            let mut history = changes.and_then(|changes| closed.history(changes, position.version));
+            if let (Some(history), Some(since)) = (&mut history, closed.leases_since) {
+                let within = self.scoped.deadline();
+                history.add_expired_keys(self.database, since, within).await.map_err(failed)?;
             }
+            closed = closed.finish(&mut commit, position.version, history);
         }
         self.commit(position.version, commit, &closed).await.map(drop)
     }
@@ -657,12 +654,17 @@ impl Importer<'_> {
             self.marks().close(version, &mut commit).await?;
         }
 
-        let key = ImportRow::key();
-        commit.reads.extend([KeyRange::single(&key), KeyRange::single(&BATCH_KEY)]);
-        let value = Value::from(serde_json::json!(state).to_string().into_bytes());
-        commit.mutations.push(Mutation::Set { key, value });
+        state.store(&mut commit);
         self.database.commit_rows(version, commit, self.scoped.deadline()).await.map_err(failed)
     }
+}
+
+/// Returns the row that has a key's value, revisions and lease.
+#[must_use]
+pub fn stored_row(imported: &ImportedKey) -> Row {
+    let ImportedKey { ref value, created, changed, count, lease, .. } = *imported;
+    let lease = (lease != 0).then(|| stored_lease_id(None, lease));
+    Row { created: Some(created), count, lease, ..Row::new(value.clone(), Some(changed)) }
 }
 
 /// The commit proxy admits some system keys, and takes a restored header as it is, so the key is checked here.
@@ -673,23 +675,17 @@ fn add_key(
 ) -> Result<(), Failure> {
     check_imported_key(imported, state.revision).map_err(|fault| invalid("keys", fault))?;
 
-    let ImportedKey { key, value, created, changed, count, lease } = imported.clone();
-    let lease = (lease != 0).then(|| stored_lease_id(None, lease));
+    let (key, row) = (imported.key.clone(), stored_row(imported));
     match &state.prefix {
-        None => {
-            let row =
-                Row { created: Some(created), count, lease, ..Row::new(value, Some(changed)) };
-            commit.restore_row(key, row);
-        }
+        None => commit.restore_row(key, row),
         Some(prefix) if key.as_bytes().starts_with(prefix.as_bytes()) => {
             check_tenant_key(prefix, &key).map_err(|fault| invalid("keys", fault))?;
 
             // A write keeps the header of the row that it replaces, and backups record its result. No read sees the row
             // without a value: it never outlasts the commit, and the prefix's history begins after the import.
-            let header =
-                Row { created: Some(created), count, ..Row::new(Value::default(), Some(changed)) };
+            let header = Row { value: Value::default(), lease: None, ..row };
             commit.mutations.push(Mutation::restore(key.clone(), header));
-            commit.set(key, value, lease);
+            commit.set(key, row.value, row.lease);
         }
         Some(prefix) => {
             return Err(invalid("keys", format!("every key must have the prefix '{prefix}'")));

@@ -3,9 +3,11 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use plinth_api::import::EtcdChanges;
 use plinth_backup::IMPORT_KEY;
-use plinth_client::{ClientError, Database};
-use plinth_types::{Key, KeyRange, Version};
+use plinth_client::{ClientError, Database, RawCommit};
+use plinth_data::etcd_history::EtcdHistory;
+use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Value, Version};
 use serde::{Deserialize, Serialize};
 
 /// The latest import.
@@ -19,7 +21,7 @@ pub struct ImportRow {
     pub is_finished: bool,
     /// The name of the fence behind which the import runs.
     #[serde(default)]
-    pub(crate) fence: Option<String>,
+    pub fence: Option<String>,
     /// True if the fence was closed before any import began behind it.
     #[serde(default)]
     pub(crate) is_unused: bool,
@@ -35,6 +37,9 @@ pub struct ImportRow {
     /// The version before the first lease was stored. Imported keys can expire from then on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) leases_since: Option<Version>,
+    /// True while the job of `plinth_follow` writes the keys. No other import may take them over then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_followed: bool,
 }
 
 /// Returns the keys of an import with this prefix, or without one.
@@ -56,6 +61,39 @@ pub(crate) fn delete_command(prefix: Option<&Key>) -> String {
 impl ImportRow {
     pub(crate) fn key() -> Key {
         Key::from_static(IMPORT_KEY)
+    }
+
+    /// Adds the row to a commit, which then conflicts if the row has changed since its read version.
+    pub fn store(&self, commit: &mut RawCommit) {
+        let key = ImportRow::key();
+        commit.reads.push(KeyRange::single(&key));
+        let value = Value::from(serde_json::json!(self).to_string().into_bytes());
+        commit.mutations.push(Mutation::Set { key, value });
+    }
+
+    /// Adds the end of a whole import to a commit. The history begins at `completed`, and all earlier revisions are
+    /// compacted, except for the watches that `history` lets continue.
+    pub fn finish(
+        mut self,
+        commit: &mut RawCommit,
+        completed: Version,
+        history: Option<EtcdHistory>,
+    ) -> ImportRow {
+        let key = Key::from_static(COMPACTED_KEY);
+        commit.reads.push(KeyRange::single(&key));
+        commit.mutations.push(Mutation::Set { key, value: completed.to_value() });
+
+        // The summary names the start of the history, so that start cannot be chosen when the fence is lifted.
+        if let Some(history) = history {
+            self.history_start = Some(completed);
+            commit.mutations.push(history.store());
+        }
+        ImportRow { is_finished: true, is_followed: false, ..self }
+    }
+
+    /// Returns the history that a whole import leaves, if it ends at `completed` after these changes.
+    pub fn history(&self, changes: EtcdChanges, completed: Version) -> Option<EtcdHistory> {
+        Some(EtcdHistory { changes, own_revisions: self.own_revisions.clone()?, completed })
     }
 
     /// Returns the row at a recent version, if any import has begun.

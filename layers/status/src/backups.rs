@@ -9,6 +9,7 @@ use plinth_access::role_check::RoleCheck;
 use plinth_api::backup::{BackupStatus, CHANGE_BACKUP, ChangeBackup, ContinuousStatus, JobStatus};
 use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery};
 use plinth_api::diagnosis::{Finding, FindingKind};
+use plinth_api::users::CHANGE_ACCOUNTS;
 use plinth_backup::{
     Agent, Destinations, FullHold, JobRunner, Limits, Order, OrderChange, format_time,
 };
@@ -45,6 +46,9 @@ pub fn start_backups(
                     .order(&CHANGE_BACKUP, &ChangeBackup { change }, CHANGE)
                     .await
                     .map(drop),
+                Order::Accounts(change) => {
+                    coordinators.order(&CHANGE_ACCOUNTS, &change, CHANGE).await.map(drop)
+                }
                 Order::Parameters(changes) => {
                     let patch = ConfigPatch { parameters: ParameterChanges(changes) };
                     let (query, condition) = (PatchQuery::default(), Condition::any());

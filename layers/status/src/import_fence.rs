@@ -1,6 +1,5 @@
 //! Raises, lifts and checks the fence of an import.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use plinth_api::backup::{CHANGE_BACKUP, ChangeBackup};
@@ -73,17 +72,7 @@ impl ImportFence<'_> {
 
     /// Lifts the fence with this name, if it is still up. Reads and watches of its keys cannot begin before `completed` any more.
     pub async fn lift(&self, name: &str, completed: Version) -> Result<(), Failure> {
-        let end = BackupChange::EndRestore {
-            id: name.to_owned(),
-            completed,
-            users: BTreeMap::new(),
-            issuers: BTreeMap::new(),
-            client_trust: None,
-            roles: BTreeMap::new(),
-            authentication: Default::default(),
-            require_credentials: false,
-        };
-        self.change(end).await
+        self.change(BackupChange::end_import(name, completed)).await
     }
 
     async fn change(&self, change: BackupChange) -> Result<(), Failure> {

@@ -74,6 +74,7 @@ pub struct Runtime {
     random: Arc<dyn Random>,
     wall: Arc<dyn WallClock>,
     network: Arc<dyn Network>,
+    plain_network: Arc<dyn Network>,
     faults: Arc<dyn Faults>,
     disks: Arc<dyn DiskSpaces>,
     neighbours: Neighbours,
@@ -101,6 +102,7 @@ impl Runtime {
         Runtime {
             random,
             wall,
+            plain_network: Arc::clone(&network),
             network,
             faults,
             disks: Arc::new(Unmeasured),
@@ -215,6 +217,12 @@ impl Runtime {
     #[must_use]
     pub fn network(&self) -> &dyn Network {
         &*self.network
+    }
+
+    /// Returns the network without the cluster's own encryption, for calls to other systems.
+    #[must_use]
+    pub fn plain_network(&self) -> &dyn Network {
+        &*self.plain_network
     }
 
     /// Runs work that may wait for a disk on another thread. A simulation has only one, and its disks do not block,

@@ -28,6 +28,7 @@ pub mod backup {
         Backups, Continuous, ImportedRange, Origin, ReadOnly, Unfenced,
     };
     pub use crate::model::fence::{Fence, Import};
+    pub use crate::model::following::{EtcdSource, Following};
     pub use crate::model::restore::{Location, Point, Restore, Target};
     pub use crate::model::standby::{Promoted, Promotion, Standby, Tenure};
 }

@@ -267,6 +267,7 @@ impl Agent {
             JobKind::Verify => self.replace(kind, cancelled::<Verify>).await,
             JobKind::Restore | JobKind::DryRun => self.replace(kind, cancelled::<Restoring>).await,
             JobKind::Standby => Err(refused(&BackupError::NoStandby)),
+            JobKind::Follow => Err(refused(&BackupError::Importing)),
         }
     }
 

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
+pub use self::update::Update;
 use super::env::{Env, WITHIN};
 use crate::Error;
 
@@ -41,6 +42,8 @@ pub enum JobKind {
     DryRun,
     /// A standby's copying of its primary, which the layer above runs.
     Standby,
+    /// The copying of a running etcd, which a layer above runs.
+    Follow,
 }
 
 impl JobKind {
@@ -52,6 +55,7 @@ impl JobKind {
             JobKind::Restore => "restore",
             JobKind::DryRun => "dry_run",
             JobKind::Standby => "standby",
+            JobKind::Follow => "follow",
         }
     }
 

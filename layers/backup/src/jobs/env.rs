@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use plinth_api::Problem;
+use plinth_api::users::ChangeAccounts;
 use plinth_client::{Database, Topology};
 use plinth_runtime::Runtime;
 use plinth_system_config::SystemConfig;
@@ -28,6 +29,8 @@ pub enum Order {
     Backup(BackupChange),
     /// Sets parameters, by their names.
     Parameters(BTreeMap<String, u64>),
+    /// Changes users or roles.
+    Accounts(ChangeAccounts),
 }
 
 /// Changes the cluster's configuration.

@@ -30,7 +30,8 @@ impl Rows {
         self.0.is_empty()
     }
 
-    pub(super) fn get(&self, key: &Key) -> Option<&Value> {
+    /// Returns any row beside those of the jobs.
+    pub fn get(&self, key: &Key) -> Option<&Value> {
         self.0.get(key)
     }
 

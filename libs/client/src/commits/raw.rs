@@ -38,6 +38,17 @@ impl RawCommit {
         }
     }
 
+    /// Removes a lease with this record, and leaves its keys alone.
+    pub fn forget_lease(&mut self, id: LeaseId, lease: Lease) {
+        let keys = [rows::record_key(id), Due { id, lease }.key()];
+        self.mutations.extend(keys.map(|key| Mutation::Clear { key }));
+    }
+
+    /// Removes a key from the list of a lease that it no longer has.
+    pub fn detach(&mut self, key: &Key, id: LeaseId) {
+        self.mutations.push(Mutation::Clear { key: rows::listing_key(id, key) });
+    }
+
     /// Sets a key to the commit's versionstamp, which the leases that it grants have too.
     pub fn set_to_versionstamp(&mut self, key: Key) {
         let mutation = self.mutations.len() as u32;

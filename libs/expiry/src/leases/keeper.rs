@@ -210,6 +210,10 @@ impl<C: Cluster> Keeper<C> {
         let least_ttl = values.next().flatten().as_ref().and_then(rows::least_ttl);
         self.observe(record.unwrap_or_default());
 
+        // The leases of a followed etcd are renewed there. Without marks, their TTLs begin at the switch.
+        let follows = self.cluster.with_config(|it| it.config.backups.following().is_some());
+        let least_ttl = least_ttl.filter(|_| follows != Some(true));
+
         // A large lease has the shortest TTL for the moment that its revocation takes. Unless that is corrected soon,
         // the clock is saved five times a second until the next regular recount.
         let previous_ttl = std::mem::replace(&mut self.least_ttl, least_ttl);

@@ -55,7 +55,9 @@ impl Connection {
         window_bytes: u32,
     ) -> anyhow::Result<(Connection, h2::client::Connection<Socket, Bytes>)> {
         let mut builder = Builder::new();
-        builder.initial_window_size(window_bytes).initial_connection_window_size(window_bytes);
+        // A stream that nobody reads must leave room for other calls.
+        let shared_bytes = window_bytes.saturating_mul(2).min(i32::MAX.unsigned_abs());
+        builder.initial_window_size(window_bytes).initial_connection_window_size(shared_bytes);
         let (sender, driver) = builder.handshake(socket).await?;
         Ok((Connection { origin: origin.to_owned(), sender }, driver))
     }
@@ -86,7 +88,20 @@ impl Connection {
     /// # Errors
     /// The connection fails. [`Responses::next`] reports a refusal.
     pub async fn stream(&self, method: &str, request: &impl Message) -> anyhow::Result<Responses> {
-        self.send(method, None, frame(request)?, false).await
+        self.stream_with_token(method, None, request).await
+    }
+
+    /// As [`Connection::stream`], with etcd's authentication token if there is one.
+    ///
+    /// # Errors
+    /// The connection fails.
+    pub async fn stream_with_token(
+        &self,
+        method: &str,
+        token: Option<&str>,
+        request: &impl Message,
+    ) -> anyhow::Result<Responses> {
+        self.send(method, token, frame(request)?, false).await
     }
 
     /// Calls a method that takes one request and streams its responses, such as Snapshot.

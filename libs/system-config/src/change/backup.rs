@@ -10,6 +10,7 @@ use super::backup_error::BackupError;
 use super::standby::{self, PrimarySettings, StandbyChange};
 use crate::model::backup::{Backups, Continuous, Origin, ReadOnly};
 use crate::model::fence::{Fence, Import};
+use crate::model::following::Following;
 use crate::model::restore::{Location, Restore};
 use crate::model::standby::Tenure;
 use crate::{Authentication, ClientTrust, Feature, Issuer, Recorded, Role, SystemConfig, User};
@@ -166,9 +167,30 @@ pub enum BackupChange {
     },
     /// Makes a read-only cluster writable.
     AcceptWrites,
+    /// Makes an import follow its etcd, or changes the way to that, and ends the epoch.
+    FollowEtcd(Box<Following>),
+    /// Lets gateways forward calls to the etcd of the import with this name.
+    ForwardToEtcd(String),
+    /// Forgets the etcd of the import with this name. The import's fence stays as it is.
+    ForgetEtcd(String),
 }
 
 impl BackupChange {
+    /// Returns the change that lifts the fence of an import. The keys have no history before `completed`.
+    #[must_use]
+    pub fn end_import(fence: &str, completed: Version) -> BackupChange {
+        BackupChange::EndRestore {
+            id: fence.to_owned(),
+            completed,
+            users: BTreeMap::new(),
+            issuers: BTreeMap::new(),
+            client_trust: None,
+            roles: BTreeMap::new(),
+            authentication: Authentication::default(),
+            require_credentials: false,
+        }
+    }
+
     /// Describes the change for the audit log.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -195,18 +217,25 @@ impl BackupChange {
             }
             BackupChange::ResumeRole { .. } => "the cluster is a standby again".to_owned(),
             BackupChange::Standby { change, .. } => change.describe(),
+            BackupChange::FollowEtcd(following) => {
+                format!("the cluster follows etcd at {}", following.source.endpoints.join(", "))
+            }
+            BackupChange::ForwardToEtcd(_) => "gateways forward calls to etcd".to_owned(),
+            BackupChange::ForgetEtcd(_) => "the cluster no longer contacts etcd".to_owned(),
             BackupChange::RefuseWrites { .. } => "the cluster becomes read-only".to_owned(),
             BackupChange::AcceptWrites => "the cluster becomes writable".to_owned(),
         }
     }
 
     /// Returns true if the change takes full effect only in a new epoch. Every commit names its epoch, so an epoch that
-    /// begins after a demotion has no commits of clients that do not know of it.
+    /// begins after a demotion has no commits of clients that do not know of it. Likewise, no gateway expires
+    /// the leases of a followed etcd.
     #[must_use]
     pub const fn begins_epoch(&self) -> bool {
         matches!(
             self,
             BackupChange::Demote { .. }
+                | BackupChange::FollowEtcd(_)
                 | BackupChange::RefuseWrites { .. }
                 | BackupChange::Standby { change: StandbyChange::RaiseVersion(_), .. }
         )
@@ -297,6 +326,22 @@ fn refuse_writes(config: &mut SystemConfig<ServiceRef>, since_ms: u64) -> Result
         return Err(fence.refusal());
     }
     config.backups.read_only.get_or_insert(ReadOnly { since_ms, last_epoch: config.epoch });
+    Ok(())
+}
+
+/// Makes the import behind the fence follow its etcd.
+fn follow(
+    config: &mut SystemConfig<ServiceRef>,
+    mut following: Box<Following>,
+) -> Result<(), BackupError> {
+    config.require(Feature::Following).map_err(|why| BackupError::Invalid(why.to_string()))?;
+    if config.backups.whole_import().is_none_or(|import| import.id() != following.fence) {
+        return Err(BackupError::Invalid("the import has ended meanwhile".to_owned()));
+    }
+
+    let earlier = config.backups.etcd.as_ref().filter(|earlier| earlier.id == following.id);
+    following.is_forwarding = earlier.is_some_and(|earlier| earlier.is_forwarding);
+    config.backups.etcd = Some(following);
     Ok(())
 }
 
@@ -397,6 +442,13 @@ impl Recorded {
             }
             BackupChange::ForgetFollowed => config.backups.followed = None,
             BackupChange::Standby { id, change } => standby::apply(config, &id, change)?,
+            BackupChange::FollowEtcd(following) => follow(config, following)?,
+            BackupChange::ForwardToEtcd(id) => {
+                if let Some(following) = config.backups.etcd.as_mut().filter(|it| it.id == id) {
+                    following.is_forwarding = true;
+                }
+            }
+            BackupChange::ForgetEtcd(id) => drop(config.backups.etcd.take_if(|it| it.id == id)),
             BackupChange::RefuseWrites { since_ms } => refuse_writes(config, since_ms)?,
             BackupChange::AcceptWrites => config.backups.read_only = None,
         }

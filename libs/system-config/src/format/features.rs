@@ -48,6 +48,8 @@ features! {
     ReadOnly = 28, "a read-only cluster";
     /// A change of the configuration sends only the users and roles that differ.
     AccountDeltas = 28, "faster changes among many users";
+    /// Gateways copy a running etcd and forward its calls, and the lease clock stands still meanwhile.
+    Following = 28, "following an etcd";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -4,6 +4,7 @@ use plinth_types::{ConfigVersion, Epoch, KeyRange, Version};
 use serde::{Deserialize, Serialize};
 
 use super::fence::{Fence, Import};
+use super::following::Following;
 use super::restore::{Location, Point, Restore};
 use super::standby::{Promoted, Standby, Tenure};
 
@@ -99,6 +100,9 @@ pub struct Backups {
     /// True if the configuration was rebuilt, and may have been a standby's. Clients wait until a gateway has found that out.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_role_unknown: bool,
+    /// The etcd that the cluster follows, or has taken over from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<Box<Following>>,
     /// Present while the cluster refuses writes. It then has no fence, whose owner would write.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_only: Option<ReadOnly>,
@@ -115,6 +119,7 @@ impl Backups {
             && self.followed.is_none()
             && self.unfenced.is_none()
             && !self.is_role_unknown
+            && self.etcd.is_none()
             && self.read_only.is_none()
     }
 
@@ -152,6 +157,13 @@ impl Backups {
     #[must_use]
     pub fn whole_import(&self) -> Option<&Import> {
         self.unfinished_import().filter(|import| import.prefix.is_none())
+    }
+
+    /// Returns the etcd that the cluster follows, until the switch.
+    #[must_use]
+    pub fn following(&self) -> Option<&Following> {
+        let import = self.whole_import()?;
+        self.etcd.as_deref().filter(|following| following.fence == import.id())
     }
 
     /// Returns the unfinished import, if it is that of a prefix.

@@ -6,6 +6,7 @@ pub(crate) mod config;
 pub(crate) mod directory;
 pub(crate) mod etcd_names;
 pub(crate) mod fence;
+pub(crate) mod following;
 pub(crate) mod issuers;
 pub(crate) mod limits;
 pub(crate) mod log_quorums;

@@ -55,6 +55,7 @@ pub(crate) fn sample() -> Backups {
         followed: None,
         unfenced: None,
         is_role_unknown: false,
+        etcd: None,
         read_only: None,
     }
 }

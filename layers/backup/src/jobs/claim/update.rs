@@ -10,15 +10,19 @@ use crate::Error;
 use crate::jobs::env::WITHIN;
 
 /// A transaction of a job's holder. It blocks the heartbeat, which would otherwise conflict with it.
-pub(in crate::jobs) struct Update<'c, 'a, J> {
+pub struct Update<'c, 'a, J> {
     claim: &'c Claim<'a, J>,
     state: MutexGuard<'c, State<J>>,
     /// The version to read at.
-    pub(in crate::jobs) version: Version,
+    pub version: Version,
 }
 
 impl<'a, J: Job> Claim<'a, J> {
-    pub(in crate::jobs) async fn begin(&self) -> Result<Update<'_, 'a, J>, Error> {
+    /// Begins a transaction that also updates the job's row.
+    ///
+    /// # Errors
+    /// As [`Claim::commit`].
+    pub async fn begin(&self) -> Result<Update<'_, 'a, J>, Error> {
         let state = self.state.lock().await;
         let version = match state.updated.filter(|(_, at)| at.elapsed() < HEARTBEAT / 4) {
             Some((version, _)) => version,
@@ -29,8 +33,16 @@ impl<'a, J: Job> Claim<'a, J> {
 }
 
 impl<J: Job> Update<'_, '_, J> {
+    /// Returns the job's state, which nothing else can change until this update ends.
+    pub fn job(&self) -> &J {
+        &self.state.record.job
+    }
+
     /// Commits together with a change of the job. Returns false after a conflict; the caller then begins again.
-    pub(in crate::jobs) async fn commit(
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    pub async fn commit(
         mut self,
         mut commit: RawCommit,
         change: impl FnOnce(&mut J),

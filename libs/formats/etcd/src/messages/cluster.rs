@@ -80,6 +80,8 @@ messages! {
     AlarmRequest {
         /// The operation.
         1 action: (enum AlarmAction),
+        /// The member whose alarm is raised or disarmed.
+        2 member_id: uint64 as "memberID",
         /// The alarms that it applies to.
         3 alarm: (enum AlarmType),
     }
