@@ -69,12 +69,14 @@ async fn storage() {
 
 /// The operations that end the epoch under all others, and again before the next one is ready, and those that lock
 /// out callers without a token: they come last. Whatever parameters are made of it, the cluster serves.
-const ENDING: [&str; 7] = [
+const ENDING: [&str; 9] = [
     "patch_config",
     "begin_recovery",
     "begin_import",
     "abandon_import",
     "split_shards",
+    "refuse_writes",
+    "accept_writes",
     "add_user",
     "switch_authentication",
 ];
