@@ -136,7 +136,10 @@ async fn a_task_with_a_permit_blocks_only_itself() {
     let (release, released) = mpsc::channel();
 
     let blocking = pinned.spawn("blocking", async move {
+        let first = allow_blocking().await;
         let permit = allow_blocking().await;
+        drop(first);
+        yield_now().await;
         began.send(()).unwrap();
         released.recv_timeout(DEADLINE).unwrap();
         drop(permit);

@@ -22,6 +22,7 @@ use plinth_api::log::{
 };
 use plinth_api::loss::KnownCommit;
 use plinth_api::{ErrorCode, Nothing, Problem};
+use plinth_runtime::allow_blocking;
 use plinth_service::{Context, Exit};
 use plinth_store::{Durability, Store, StoreError};
 use plinth_telemetry::{Histogram, LATENCY_SECONDS, record_epoch, record_version, step_span};
@@ -233,7 +234,11 @@ impl Driver {
                         return Ok(exit);
                     }
                 }
-                copied = wait_for(self.copying.as_mut().map(|copying| &mut copying.step)) => self.copied(copied),
+                copied = wait_for(self.copying.as_mut().map(|copying| &mut copying.step)) => {
+                    // A merge reads this log's older entries from the disk.
+                    let _blocking = allow_blocking().await;
+                    self.copied(copied);
+                }
                 Some(read) = self.disk_reads.next() => self.resume_pull(read),
                 step = wait_for(self.catching_up.step.as_mut()) => self.continue_catch_up(step),
                 Some(read) = self.page_reads.next() => self.finish_page(read),

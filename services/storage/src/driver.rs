@@ -10,6 +10,7 @@ use plinth_api::Nothing;
 use plinth_api::check::{RepairRequest, RepairResponse, ScrubProgress, ScrubRequest};
 use plinth_api::log::Generation;
 use plinth_api::storage::Assignment;
+use plinth_runtime::{BlockingPermit, allow_blocking};
 use plinth_service::{Exit, Reply};
 use plinth_types::Tag;
 use tokio::sync::mpsc;
@@ -50,6 +51,8 @@ pub(crate) struct Driver {
     reader: Reader,
     past_reader: PastReader,
     config_reader: ShardConfigReader,
+    /// Held while `config_reader` has a query. It reads the disk in place, because no flush may begin meanwhile.
+    blocking: Option<BlockingPermit>,
     feed: Feed,
     expiry: HistoryExpiry,
     file_collector: FileCollector,
@@ -74,6 +77,7 @@ impl Driver {
             reader: Reader::new(env.clone()),
             past_reader: PastReader::new(env.clone()),
             config_reader: ShardConfigReader::new(env.clone(), found.lost),
+            blocking: None,
             feed: Feed::new(env.clone()),
             expiry: HistoryExpiry::new(env.clone(), found.ancestors),
             file_collector: FileCollector::new(env.clone()),
@@ -94,6 +98,9 @@ impl Driver {
         loop {
             if let Err(exit) = self.step(commands, &mut busy).await {
                 return exit;
+            }
+            if self.blocking.is_some() && !self.config_reader.has_waiters() {
+                self.blocking = None;
             }
             if busy >= TIME_SLICE {
                 busy = Duration::ZERO;
@@ -165,8 +172,12 @@ impl Driver {
                 self.start_writes()?;
             }
             command = commands.recv() => {
+                let command = command.ok_or_else(Exit::clean)?;
+                if matches!(command, Command::ShardConfig(..)) {
+                    self.blocking = Some(allow_blocking().await);
+                }
                 let started = Instant::now();
-                self.dispatch(command.ok_or_else(Exit::clean)?)?;
+                self.dispatch(command)?;
                 *busy += started.elapsed();
             }
         }

@@ -21,7 +21,7 @@ use super::meter::Step;
 use super::threads::{LOOP, Threads};
 
 thread_local! {
-    /// `Some` during a step on a loop or a helper. [`allow_blocking`] leaves its permit here.
+    /// The permit of the task that this thread is polling, or `None` if that is no task of an event loop.
     static PERMIT: Cell<Option<Weak<()>>> = const { Cell::new(None) };
 }
 
@@ -45,11 +45,12 @@ pub struct BlockingPermit {
 /// This suits a phase with many blocking calls, such as the opening of a store. For a single call, use
 /// [`Runtime::unblock`](crate::Runtime::unblock). Outside an event loop, as in a simulation, nothing happens.
 pub async fn allow_blocking() -> BlockingPermit {
-    let held = Arc::new(());
-    if PERMIT.take().is_some() {
-        PERMIT.set(Some(Arc::downgrade(&held)));
-        yield_now().await;
-    }
+    let Some(current) = PERMIT.take() else { return BlockingPermit { _held: Arc::new(()) } };
+
+    // All permits of a task share one count, so it returns to the loop only after the last.
+    let held = current.upgrade().unwrap_or_default();
+    PERMIT.set(Some(Arc::downgrade(&held)));
+    yield_now().await;
     BlockingPermit { _held: held }
 }
 
@@ -176,28 +177,28 @@ impl<T: Send + 'static> Task<T> {
         here: Place,
         context: &mut Context<'_>,
     ) -> Poll<ControlFlow<Option<T>, Place>> {
-        let threads = &self.home.threads;
-        let began = threads.now();
+        let began = self.home.threads.now();
         let place = self.place(began);
         if place != here {
             return Poll::Ready(ControlFlow::Continue(place));
         }
-        if here == Place::OwnThread {
-            return self.future.as_mut().poll(context).map(ControlFlow::Break);
-        }
 
         // The helpers have no sockets, timers or blocking threads, and use those of the loop.
+        let threads = &self.home.threads;
         let _entered = (here == Place::Helpers).then(|| threads.event_loop.enter());
-        PERMIT.set(Some(Weak::new()));
-        threads.begin_step(Step { task: self.name, owner: self.home.id(), began });
+        let is_measured = here != Place::OwnThread;
+        if is_measured {
+            threads.begin_step(Step { task: self.name, owner: self.home.id(), began });
+        }
 
         // A scope catches its tasks' panics, but not those of their destructors. The step must end in any case.
+        PERMIT.set(Some(std::mem::take(&mut self.permit)));
         let polled = catch_unwind(AssertUnwindSafe(|| self.future.as_mut().poll(context)));
+        self.permit = PERMIT.take().unwrap_or_default();
 
-        if let Some(until) = threads.end_step(began) {
+        if is_measured && let Some(until) = threads.end_step(began) {
             self.is_bulk_until = until;
         }
-        self.permit = PERMIT.take().unwrap_or_default();
         polled.unwrap_or_else(|panic| resume_unwind(panic)).map(ControlFlow::Break)
     }
 }
