@@ -112,9 +112,9 @@ fn recoveries_after_a_slow_large_commit(control: Option<&str>) -> (usize, String
     let nodes = testbed.nodes();
     let before = testbed.leadership(&nodes[0]).epoch;
 
-    // An idle epoch commits an empty batch now and then. A small commit postpones the next one.
+    // An idle epoch commits an empty batch now and then. A small commit postpones the next one, once its own has followed.
     testbed.time_to_commit(&nodes[0]);
-    testbed.pass(ms(20));
+    testbed.pass(ms(150));
     for node in &nodes {
         let slow = DiskDelays { sync: ms(1_300)..=ms(1_300), ..DiskDelays::default() };
         testbed.cluster.set_disk(node, slow, false);
