@@ -22,13 +22,3 @@ impl Tls {
         runtime.with_network(|plain| Arc::new(TlsNetwork::new(plain, credentials, self.plaintext)))
     }
 }
-
-/// The cause and the remedy for [`is_old_certificate`], to follow the certificate's name.
-pub const OLD_CERTIFICATE: &str = "is an X.509 v1 certificate, and only v3 is accepted; issue it again with an \
-    extension, such as extendedKeyUsage=clientAuth in the -extfile of `openssl x509 -req`";
-
-/// Returns true if a certificate was refused for its X.509 version. rustls has no variant for that.
-#[must_use]
-pub fn is_old_certificate(error: &rustls::CertificateError) -> bool {
-    format!("{error:?}").contains("UnsupportedCertVersion")
-}

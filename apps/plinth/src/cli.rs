@@ -25,6 +25,7 @@ use crate::commands::drill::flags::DrillArgs;
 use crate::commands::du::DuArgs;
 use crate::commands::events::EventsArgs;
 use crate::commands::export::flags::ExportArgs;
+use crate::commands::follow::FollowArgs;
 use crate::commands::get::GetArgs;
 use crate::commands::health::HealthArgs;
 use crate::commands::import::flags::ImportArgs;
@@ -128,7 +129,7 @@ pub enum Command {
     Backup(BackupArgs),
     /// Restores a prefix from a backup into the running cluster
     Restore(RestoreArgs),
-    /// Makes a standby the primary
+    /// Makes a standby the primary, or takes over from a followed etcd
     Promote(PromoteArgs),
     /// Makes a primary that was replaced by force discard its last commits and follow
     Demote(DemoteArgs),
@@ -162,6 +163,8 @@ pub enum Command {
     Import(ImportArgs),
     /// Names the differences from a running etcd; exits with 4 if there are any
     Compare(CompareArgs),
+    /// Copies a running etcd and forwards its clients' calls, until `plinth promote`
+    Follow(FollowArgs),
     /// Opens an interactive shell with transactions
     Shell(ShellArgs),
     /// Prints a shell completion script

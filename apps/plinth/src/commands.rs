@@ -18,6 +18,7 @@ pub(crate) mod drill;
 pub(crate) mod du;
 pub(crate) mod events;
 pub(crate) mod export;
+pub(crate) mod follow;
 pub(crate) mod get;
 pub(crate) mod health;
 pub(crate) mod import;

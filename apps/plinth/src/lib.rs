@@ -37,9 +37,9 @@ use plinth_types::ServiceKind;
 use cli::{Cli, Command, parsing};
 use commands::{
     add, backup, bench, certs, check, compare, config, delete, demote, dev, down, drill, du,
-    events, export, get, health, import, init, jaeger, layout, lease, list, lock, man, members,
-    node, nodes, promote, put, read_only, recover, restore, services, shards, shell, slow, status,
-    top, transaction, up, users, version, watch,
+    events, export, follow, get, health, import, init, jaeger, layout, lease, list, lock, man,
+    members, node, nodes, promote, put, read_only, recover, restore, services, shards, shell, slow,
+    status, top, transaction, up, users, version, watch,
 };
 use launch::process;
 pub use launch::process::MakeDisk;
@@ -109,6 +109,7 @@ fn run(disk: MakeDisk, command: &Command) -> ExitCode {
         Command::Export(args) => end(export::export(args)),
         Command::Import(args) => end(import::import(args)),
         Command::Compare(args) => end(compare::compare(args)),
+        Command::Follow(args) => end(follow::follow(args)),
         Command::Shell(args) => shell::shell(args),
         Command::Completions(args) => man::completions(Cli::command(), args),
         Command::Man => man::page(Cli::command()),

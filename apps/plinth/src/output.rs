@@ -6,6 +6,7 @@ pub(crate) mod backups;
 pub(crate) mod cells;
 mod error;
 pub(crate) mod escapes;
+pub(crate) mod following;
 mod optimisation;
 pub(crate) mod progress;
 mod standby;

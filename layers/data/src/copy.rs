@@ -57,6 +57,17 @@ impl<'a> Copier<'a> {
         Ok(Copier(scoped))
     }
 
+    /// Requires the right to copy the whole cluster, for a comparison with an etcd. That also reads
+    /// behind the fence of a cluster that follows one.
+    pub fn for_comparison(scoped: Scoped<'a>) -> Result<Copier<'a>, Failure> {
+        let topology = scoped.database().topology();
+        if topology.is_none_or(|topology| topology.backups().following().is_none()) {
+            return Copier::new(scoped, &Key::default());
+        }
+        scoped.principal().at_etcd().may_copy_everything()?;
+        Ok(Copier(scoped))
+    }
+
     /// Returns the caller for whom the copy is made.
     pub fn scoped(&self) -> &Scoped<'a> {
         &self.0

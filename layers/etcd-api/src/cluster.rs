@@ -64,7 +64,9 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
     )
     .await;
     let version = version.map_err(failed)?;
-    if server.gateway.imports.is_whole_unfinished(&admission, version).await {
+    let forwarded = observer.follower.last_status().filter(|etcd| etcd.is_forwarding);
+    if forwarded.is_none() && server.gateway.imports.is_whole_unfinished(&admission, version).await
+    {
         status.errors.push(format!("plinth: {}", unfinished_import().0.detail));
     }
 
@@ -73,6 +75,7 @@ pub(super) async fn status(call: &Call, _: StatusRequest) -> Result<StatusRespon
             status.errors.push("plinth: this cluster is a standby".to_owned());
             standby.point.unwrap_or_default().version
         }
+        None if let Some(etcd) = forwarded => etcd.revision,
         None => (admission.last_change(version, REVISION_TIMEOUT).await)
             .unwrap_or_else(|_| admission.estimated_revision(version)),
     };

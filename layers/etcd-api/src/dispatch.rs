@@ -25,7 +25,7 @@ use super::methods::{self, Lifetime, METHODS, Method};
 use super::metrics::EtcdMetrics;
 use super::output::{Body, Output, error_response, http_status};
 use super::server::Server;
-use super::{auth, faults, probes};
+use super::{auth, faults, forward, probes};
 
 /// The longest time until a short call's response begins, as in the HTTP API.
 const SHORT_CALL_LIMIT: Duration = Duration::from_secs(60);
@@ -157,9 +157,12 @@ async fn admit(method: &Method, call: &Call, head: &Parts) -> Result<Option<Clai
 
 async fn run(method: &Method, call: &Call, head: &Parts, input: Input) -> Result<Output, Error> {
     let deadline = call.timeout().and_then(|limit| Instant::now().checked_add(limit));
+
+    // This comes first, because a caller who is identified before a switch is still behind the import's fence.
+    let upstream = call.server().gateway.observer.follower.upstream();
     let permit = admit(method, call, head).await?;
 
-    let running = (method.run)(call.clone(), input);
+    let running = forward::run(method, upstream, call.clone(), input);
     if method.lifetime == Lifetime::List {
         call.allow_pauses(permit);
         return Box::pin(run_list(method.route, call, running, deadline)).await;

@@ -31,6 +31,8 @@ pub(super) enum Source {
     Http(RequestBody),
     /// The payloads of a WebSocket's messages.
     WebSocket(mpsc::Receiver<Bytes>),
+    /// A request that was read for forwarding, and then encoded again to run in this cluster.
+    Decoded(Option<Bytes>),
 }
 
 /// The memory of a request, as the server and as the caller's tenant count it.
@@ -113,6 +115,7 @@ impl Input {
 
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
         let chunk = match &mut self.body {
+            Source::Decoded(request) => return Ok(request.take()),
             Source::WebSocket(payloads) => payloads.recv().await,
             Source::Http(body) => match body.frame().await {
                 None => None,

@@ -7,6 +7,7 @@
 //! | `metrics` | serves `/metrics`, also under etcd's names |
 //! | `websocket` | turns a WebSocket into a request |
 //! | `dispatch` | finds a request's method, and runs it with its limits, metrics and trace |
+//! | `forward` | passes calls on to an etcd that the cluster follows |
 //! | `methods` | the table of methods |
 //! | `input`, `output` | turn bodies into messages and back; nothing else depends on gRPC or JSON |
 //! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `snapshot`, `auth`, `accounts`, `probes` | the handlers |
@@ -44,6 +45,7 @@ mod dispatch;
 mod election;
 mod error;
 mod faults;
+mod forward;
 pub mod gateway;
 mod hash;
 mod health_checks;

@@ -187,6 +187,7 @@ fn check_keys_are_served(server: &Server) -> Result<(), String> {
         .readiness
         .topology()
         .is_some_and(|it| it.backups().whole_import().is_some())
+        && server.gateway.observer.follower.upstream().is_none()
     {
         return Err(unfinished_import().0.detail);
     }

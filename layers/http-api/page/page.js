@@ -21,6 +21,13 @@ import { $, ago, el, plural, spaced, update } from './view.js';
 
 const TONES = { ready: 'good', degraded: 'warn', recovering: 'warn', 'needs a token': 'warn', loading: 'soft' };
 
+/** Describes a cluster that follows an etcd, such as `follows etcd, 12 ms behind`. */
+function describeEtcd({ state, percent, behind_ms: lag }) {
+  if (state === 'switched') return null;
+  const progress = { loading: `loading, ${percent ?? 0}%`, switching: 'switching' }[state];
+  return `follows etcd, ${progress ?? (lag < 2000 ? `${lag} ms behind` : `${Math.round(lag / 1000)} s behind`)}`;
+}
+
 function drawHeader() {
   const [status, error] = [value('status'), errorOf('status')];
   const health = needsToken(error) ? 'needs a token' : error ? 'status unavailable' : status?.health ?? 'loading';
@@ -36,6 +43,7 @@ function drawHeader() {
   const { census, may_lose_for_availability: spare } = current('health') ?? {};
   const words = [
     status.standby && describeStandby(status.standby),
+    status.etcd && describeEtcd(status.etcd),
     census && `${census.nodes.length - census.down.length} of ${census.nodes.length} nodes up`,
     Number.isInteger(spare) && (spare === 0 ? 'tolerates no further failure' : `tolerates ${plural(spare, 'failure')}`),
     `epoch ${status.epoch}`,

@@ -105,6 +105,7 @@ impl StandbyAgent {
                 Some(Original::Settled) | None => None,
             },
             is_standby_silent: backups.has_standby && backup.is_some_and(|it| it.is_standby_silent),
+            has_etcd: backups.etcd.is_some(),
         };
         Ok((role, backups))
     }

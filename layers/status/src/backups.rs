@@ -134,7 +134,8 @@ pub(super) fn hold_finding(FullHold { storage, usage, is_for_backup }: FullHold)
 
 /// Returns a finding while an import is running or interrupted. Only the user can tell which.
 pub(super) fn import_finding(topology: &Topology) -> Option<Finding> {
-    let import = topology.backups().unfinished_import()?;
+    let backups = topology.backups();
+    let import = backups.unfinished_import().filter(|_| backups.following().is_none())?;
     let began = format_time(import.point.unix_ms);
 
     // Tenants may read the status, so no finding names a prefix.

@@ -281,6 +281,7 @@ impl Observation {
             phase: self.phase().to_owned(),
             ready,
             standby: None,
+            etcd: None,
             problems: findings.iter().map(ToString::to_string).collect(),
             findings,
             notices,

@@ -7,7 +7,7 @@
 //! | [`coordinators`] | sends queries and orders to whichever coordinator responds |
 //! | `copies`, `lagging_logs`, `space`, `node_figures`, `releases`, `activity` | ask the storages, logs, foremen and other gateways |
 //! | `diagnosis`, `margin`, `remedies`, `stall`, `wording` | turn observations into findings, root cause first |
-//! | `backups`, `standby`, `slow_requests`, `open_gateways`, `format_level`, `version_digits` | the findings about one subject each; `backups` also starts those layers' jobs and metrics |
+//! | `backups`, `standby`, `following`, `slow_requests`, `open_gateways`, `format_level`, `version_digits` | the findings about one subject each; `backups` also starts those layers' jobs and metrics |
 //! | `readiness`, `rejoin`, `foreman_contact` | the probes `/readyz` and `/rejoined` |
 //! | `events`, `sightings`, `outages` | read the history of events, and report to it |
 //! | `metrics`, `traffic`, `resource_history`, `user_usage` | the figures of scrapes, charts and reports |
@@ -42,6 +42,7 @@ mod credentials;
 pub mod diagnosis;
 pub mod etcd_members;
 pub mod events;
+pub mod following;
 pub mod foreman_contact;
 pub mod format_level;
 pub mod import_fence;

@@ -10,11 +10,13 @@ use plinth_access::openness::Openness;
 use plinth_access::quota::Quotas;
 use plinth_api::coordinator::Nodes;
 use plinth_api::diagnosis::Finding;
+use plinth_api::follow::FollowStatus;
 use plinth_api::foreman::NodeReport;
 use plinth_api::gateway::ClusterStatus;
 use plinth_api::space::ClusterSpace;
 use plinth_api::{ErrorCode, Nothing, Target, coordinator, director};
 use plinth_backup::Agent;
+use plinth_follow::Follower;
 use plinth_service::Context;
 use plinth_standby::StandbyAgent;
 use plinth_system_config::Stamp;
@@ -33,7 +35,9 @@ use super::releases::ReleaseCache;
 use super::resource_history::ResourceRecorder;
 use super::stall::StallClock;
 use super::traffic::TrafficHistory;
-use super::{backups, format_level, node_figures, slow_requests, space, standby, version_digits};
+use super::{
+    backups, following, format_level, node_figures, slow_requests, space, standby, version_digits,
+};
 
 /// The time limit for asking the gateways. A frozen node must not delay the status.
 const ASK_GATEWAYS: Duration = Duration::from_millis(300);
@@ -51,6 +55,8 @@ pub struct Observer {
     pub backups: Arc<Agent>,
     /// This gateway's part in a standby or its primary.
     pub standby: Arc<StandbyAgent>,
+    /// This gateway's part in following an etcd.
+    pub follower: Arc<Follower>,
     pub(crate) openness: Openness,
     pub(crate) releases: ReleaseCache,
     pub(crate) stall: StallClock,
@@ -113,6 +119,7 @@ impl Observer {
         status.notices.extend(notice);
         status.notices.extend(version_digits::notice(self.readiness.probed_version()));
         status.standby = self.standby.last_standby_status();
+        status.etcd = self.follower.last_status().map(FollowStatus::without_names);
         status.releases = releases;
         status.nodes = figures;
         status
@@ -193,6 +200,7 @@ impl Observer {
         backups.extend(self.readiness.topology().and_then(|it| backups::import_finding(&it)));
         backups.extend(self.readiness.topology().and_then(|it| read_only::finding(&it)));
         backups.extend(self.standby.last_role().iter().flat_map(standby::findings));
+        backups.extend(self.follower.last_status().iter().flat_map(following::findings));
         let mut seen = Observation {
             node: self.context.service().node.clone(),
             epoch: self.context.epoch(),

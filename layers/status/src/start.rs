@@ -5,6 +5,7 @@ use std::sync::Arc;
 use plinth_access::activity::Recorder;
 use plinth_access::gatekeeper::Gatekeeper;
 use plinth_backup::Agent;
+use plinth_follow::Follower;
 use plinth_service::{Context, KnownCoordinators};
 use plinth_standby::StandbyAgent;
 
@@ -21,22 +22,33 @@ use super::sightings::report_findings;
 use super::stall::StallClock;
 use super::traffic::TrafficHistory;
 
+/// The gateway's parts in the layers that run jobs.
+pub struct JobLayers {
+    /// Backups and restores.
+    pub backups: Arc<Agent>,
+    /// A standby or its primary.
+    pub standby: Arc<StandbyAgent>,
+    /// Following an etcd.
+    pub follower: Arc<Follower>,
+}
+
 /// Starts observing the cluster, for as long as the service lives.
 pub fn start_observer(
     context: &Context,
     coordinators: KnownCoordinators,
     gatekeeper: &Arc<Gatekeeper>,
     recorder: Arc<Recorder>,
-    backups: Arc<Agent>,
-    standby: Arc<StandbyAgent>,
+    jobs: JobLayers,
     readiness: Arc<Readiness>,
 ) -> Arc<Observer> {
+    let JobLayers { backups, standby, follower } = jobs;
     let tokens = Arc::clone(gatekeeper);
     let observer = Arc::new(Observer {
         context: context.clone(),
         coordinators: Coordinators::new(context.peers().clone(), coordinators),
         backups,
         standby,
+        follower,
         readiness,
         issuers: Box::new(move || tokens.signed_tokens().problems()),
         openness: *gatekeeper.openness(),

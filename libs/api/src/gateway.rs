@@ -484,6 +484,9 @@ pub struct ClusterStatus {
     /// Present if the cluster is a standby.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<crate::standby::StandbyStatus>,
+    /// Present if the cluster follows an etcd, or still looks for changes in one that it has taken over from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<crate::follow::FollowStatus>,
     /// Each finding as one sentence.
     pub problems: Vec<String>,
     /// The cluster's problems, root cause first.

@@ -22,6 +22,7 @@ pub mod coordinator;
 pub mod diagnosis;
 pub mod director;
 pub mod events;
+pub mod follow;
 pub mod foreman;
 pub mod gateway;
 pub mod handover;

@@ -95,6 +95,9 @@ pub struct ClusterRole {
     /// True if a standby is attached, but none has followed for a minute.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standby_silent: bool,
+    /// True if the cluster follows an etcd, or has taken over from one. `GET /v1/follow` has the state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_etcd: bool,
 }
 
 /// The query of `POST /v1/standby/demote`.

@@ -13,15 +13,17 @@ use plinth_client::Database;
 use plinth_data::engine::Engine;
 use plinth_etcd_api::config::EtcdPort;
 use plinth_etcd_api::gateway::EtcdGateway;
+use plinth_follow::Follower;
 use plinth_http_api::state::{HttpGateway, HttpParts};
 use plinth_import::Imports;
 use plinth_service::Context;
 use plinth_status::backups::{start_backups, start_standby};
 use plinth_status::client_certificates::ClientCertificates;
+use plinth_status::following::export_lag;
 use plinth_status::foreman_contact::ForemanContact;
 use plinth_status::readiness::Readiness;
 use plinth_status::rejoin::RejoinProbe;
-use plinth_status::start::start_observer;
+use plinth_status::start::{JobLayers, start_observer};
 use plinth_telemetry::MetricError;
 
 use crate::config::Config;
@@ -77,6 +79,9 @@ impl Gateway {
         let role_check = gatekeeper.role_check();
         let standby = start_standby(&context, &backups, &runner, role_check.clone())?;
         let imports = Arc::new(Imports::new(database.clone()));
+        let (agent, gate) = (Arc::clone(&backups), Arc::clone(&gatekeeper));
+        let follower = Follower::start(&context, agent, &runner, gate, &config.directory);
+        export_lag(&context, &follower)?;
 
         let readiness = Readiness::start(context.clone(), database, restorer, role_check.clone());
         let observer = start_observer(
@@ -84,8 +89,7 @@ impl Gateway {
             config.coordinators.clone(),
             &gatekeeper,
             recorder,
-            Arc::clone(&backups),
-            standby,
+            JobLayers { backups: Arc::clone(&backups), standby, follower },
             readiness,
         );
         let client_certificates = port

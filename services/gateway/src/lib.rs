@@ -17,6 +17,7 @@
 //! | [`plinth_backup`] | backups and restores |
 //! | `plinth_standby` | standby clusters |
 //! | [`plinth_import`] | the import of etcd |
+//! | [`plinth_follow`] | following a running etcd, and the switch from it |
 //! | [`plinth_status`] | status, findings and readiness |
 //! | [`plinth_etcd_api`] | etcd's API |
 //! | [`plinth_http_api`] | the HTTP API and the cluster's page |

@@ -71,6 +71,7 @@ const LAYERS: &[&str] = &[
     "plinth-backup",
     "plinth-standby",
     "plinth-import",
+    "plinth-follow",
     "plinth-status",
     "plinth-etcd-api",
     "plinth-http-api",
@@ -80,7 +81,8 @@ const LAYERS: &[&str] = &[
 const API_LAYERS: &[&str] = &["plinth-etcd-api", "plinth-http-api"];
 
 /// The formats that layers need, but the database does not.
-const LAYER_FORMATS: &[&str] = &["plinth-jwt", "plinth-etcd", "plinth-etcd-snapshot"];
+const LAYER_FORMATS: &[&str] =
+    &["plinth-jwt", "plinth-etcd", "plinth-etcd-snapshot", "plinth-grpc"];
 
 /// Which crates of the workspace a crate may depend on, outside of its tests.
 fn allowed(krate: &str) -> Option<Vec<&'static str>> {

@@ -10,7 +10,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 10] = [
     ("Deployment", &["init", "node", "certs"]),
     ("Troubleshooting", &["status", "events", "slow", "top", "du", "health", "check"]),
     ("Administration", &["config", "users", "nodes", "members", "shards", "layout", "read-only"]),
-    ("Copies of the data", &["backup", "restore", "export", "import", "compare"]),
+    ("Copies of the data", &["backup", "restore", "export", "import", "follow", "compare"]),
     ("Disasters", &["promote", "demote", "recover"]),
     ("Tools", &["bench", "jaeger", "completions", "man", "version"]),
     (

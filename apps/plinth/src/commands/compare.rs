@@ -12,12 +12,12 @@ use std::ffi::OsString;
 
 use clap::Args;
 use plinth_api::import::comparison::{AccountsQuery, ComparedAccounts};
+use plinth_follow::translate::imported_accounts;
 use plinth_types::Key;
 
 use self::keys::KeyComparison;
 use self::report::Report;
 use self::stores::{CatchUp, Stores};
-use super::import::etcd::users;
 use super::import::flags::EtcdSourceArgs;
 use crate::connection::request::Refused;
 use crate::flags::{ESCAPED_HELP, KeyArgs};
@@ -83,7 +83,7 @@ fn compare_accounts(
         report.add_gap("only etcd's role root may read its users; use it, or add --no-users");
         return Ok(());
     };
-    let (mut accounts, omissions) = users::translate(accounts);
+    let (mut accounts, omissions) = imported_accounts(accounts);
     for omission in omissions {
         report.add_gap(&omission);
     }

@@ -4,23 +4,27 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use plinth_api::follow::SwitchRequest;
 use plinth_api::standby::{ClusterRole, PromoteRequest, StandbyState, StandbyStatus};
 use plinth_backup::format_point;
 use plinth_types::Version;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::follow;
 use crate::connection::confirm::confirm;
 use crate::connection::request::{Refused, Sent, failed, insist};
 use crate::flags::durations::time_or_zero;
 use crate::flags::{AskArgs, ConfirmArgs};
-use crate::output::{ErrorKind, duration, note, say};
+use crate::output::{ErrorKind, USAGE, duration, note, say};
 use crate::shared::standby::{poll, print, read_role, role_now};
 
 /// The flags of `plinth promote`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
 Run it at the standby. Without --force, the primary steps down, hands over its last commits and becomes the standby.
+
+At a cluster that follows an etcd, it ends the forwarding and makes etcd refuse writes. --force then proceeds although clients still write to etcd directly.
 
 Interrupting the command does not end the promotion, and repeating it is safe. At a primary it does nothing, and exits with 0.")]
 pub struct PromoteArgs {
@@ -71,6 +75,18 @@ fn run_promotion(args: &PromoteArgs) -> Result<(), Refused> {
         })
     };
 
+    let role = read_role(ask)?;
+    if role.has_etcd {
+        if args.lease_grace.is_some() || args.min_version.is_some() {
+            let message =
+                "--lease-grace and --min-version do not apply to a cluster that follows etcd";
+            return Err(Refused::new(USAGE, message.to_owned()));
+        }
+        let request =
+            SwitchRequest { force: args.force, cancel: args.cancel, dry_run: args.dry_run };
+        return follow::switch(ask, request, args.confirm, !args.no_wait);
+    }
+
     if args.cancel {
         let response = insist(ask, PROMOTE, &Sent::Named(&request(false)))?;
         print(
@@ -81,7 +97,6 @@ fn run_promotion(args: &PromoteArgs) -> Result<(), Refused> {
         return Ok(());
     }
 
-    let role = read_role(ask)?;
     if role.standby.is_none() {
         let advice =
             if role.has_standby { "; to switch, run this command at its standby" } else { "" };

@@ -16,7 +16,7 @@ use serde::Deserialize as _;
 use crate::connection::request::{ANSWER, failed, request};
 use crate::flags::AskArgs;
 use crate::output::cells::describe_size;
-use crate::output::{backups, columns, duration, say, size, standby_role};
+use crate::output::{backups, columns, duration, following, say, size, standby_role};
 use crate::shared::document::{self, ask, is_down};
 
 /// Prints the cluster's health, its problems and its main figures.
@@ -113,6 +113,10 @@ impl Seen {
             }
         } else if self.has_standby {
             say("role", "primary; a standby has attached itself to the backup");
+        }
+
+        for [label, text] in self.status.etcd.iter().flat_map(following::rows) {
+            say(&label, &text);
         }
 
         let label = |notice: &Finding| if notice.severity == "info" { "notice" } else { "warning" };

@@ -134,7 +134,7 @@ impl InputFile {
 }
 
 /// Refuses a copy that would take nearly all free space. A header can state any size, and a node may share the disk.
-pub(crate) fn check_free_space(size: u64) -> io::Result<()> {
+fn check_free_space(size: u64) -> io::Result<()> {
     let directory = std::env::temp_dir();
     match Runtime::real().disk_space(&directory) {
         Some(space) if size > space.free / 10 * 9 => Err(io::Error::other(format!(

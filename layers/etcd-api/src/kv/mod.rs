@@ -33,7 +33,7 @@ mod selection;
 mod single_key;
 mod steps;
 pub(super) mod txn;
-mod validate;
+pub(super) mod validate;
 
 use plinth_etcd::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, Encoding, PutRequest, PutResponse,

@@ -17,7 +17,7 @@ const TOTAL_LIMIT: usize = 10_000;
 
 /// Refuses a Txn with too many operations. `limit` bounds its longest list, and a nested Txn gets what its parents leave,
 /// as with etcd's `--max-txn-ops`.
-pub(super) fn check_size(txn: &TxnRequest, limit: usize) -> Result<(), Status> {
+pub(crate) fn check_size(txn: &TxnRequest, limit: usize) -> Result<(), Status> {
     match count_parts(txn, limit) {
         Some(parts) if parts <= TOTAL_LIMIT.max(3 * limit) => Ok(()),
         _ => Err(Status::TOO_MANY_OPS),
@@ -40,11 +40,11 @@ fn count_parts(txn: &TxnRequest, limit: usize) -> Option<usize> {
 
 /// The keys that a Txn may use, whichever branches it takes.
 #[derive(Debug, Default)]
-pub(super) struct Footprint {
+pub(crate) struct Footprint {
     /// The grants that the caller needs.
-    pub(super) accesses: Vec<(Permission, KeyRange)>,
+    pub(crate) accesses: Vec<(Permission, KeyRange)>,
     /// The leases to which keys may be attached.
-    pub(super) leases: BTreeSet<i64>,
+    pub(crate) leases: BTreeSet<i64>,
     /// The keys that decide what is written. A range counts as its first key.
     pub(super) guards: BTreeSet<Key>,
     /// True if a guard's value or lease matters, so that the Txn conflicts with every write of it.
@@ -58,7 +58,7 @@ pub(super) struct Footprint {
 
 impl Footprint {
     /// Validates a Txn and returns its footprint.
-    pub(super) fn of(txn: &TxnRequest) -> Result<Footprint, Status> {
+    pub(crate) fn of(txn: &TxnRequest) -> Result<Footprint, Status> {
         let mut footprint = Footprint::default();
         footprint.add_txn(txn)?;
         for branch in [&txn.success, &txn.failure] {

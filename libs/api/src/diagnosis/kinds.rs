@@ -98,6 +98,10 @@ kinds! {
         PrimaryReplaced = "primary_replaced", Critical;
         PrimaryUnfenced = "primary_unfenced", Critical;
         StandbySilent = "standby_silent", Warning;
+        FollowLoading = "follow_loading", Info;
+        FollowFailing = "follow_failing", Warning;
+        FollowDiffers = "follow_differs", Warning;
+        EtcdChanged = "etcd_changed", Critical;
     }
     /// The kinds in the `notices` of `/v1/status`, which are advice about something that is no fault.
     NOTICES {

@@ -13,7 +13,6 @@ pub(crate) mod client;
 mod live;
 mod snapshot;
 mod source;
-pub(crate) mod users;
 mod versions;
 
 use std::collections::VecDeque;
@@ -28,9 +27,10 @@ use plinth_api::users::Users;
 use plinth_client::check_imported_key;
 use plinth_etcd::KeyValue;
 use plinth_etcd_snapshot::Producer;
+use plinth_follow::translate::{imported_accounts, imported_key, version};
 use plinth_runtime::Runtime;
 use plinth_system_config::ANONYMOUS;
-use plinth_types::{Key, UserName, Value, Version};
+use plinth_types::{Key, UserName, Version};
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::json;
@@ -211,7 +211,7 @@ fn read_accounts(
         return Ok(None);
     };
 
-    let (mut accounts, mut warnings) = users::translate(accounts);
+    let (mut accounts, mut warnings) = imported_accounts(accounts);
     if let Some(prefix) = &target.tenant {
         let shared = accounts.retain_tenant(prefix);
         check_tenant_roles(prefix, &accounts.roles).map_err(|why| Refused::new(FAILURE, why))?;
@@ -355,17 +355,6 @@ fn count(totals: &mut Totals, pair: &KeyValue) {
     totals.bytes += (pair.key.len() + pair.value.len()) as u64;
 }
 
-fn imported_key(pair: KeyValue) -> ImportedKey {
-    ImportedKey {
-        key: Key(pair.key),
-        value: Value(pair.value),
-        created: version(pair.create_revision),
-        changed: version(pair.mod_revision),
-        count: pair.version.unsigned_abs(),
-        lease: pair.lease,
-    }
-}
-
 #[derive(Clone, Copy)]
 struct Outcome {
     /// The cluster's first revision that is not compacted.
@@ -505,10 +494,6 @@ fn report(args: &ImportArgs, survey: &Survey, target: &Target<'_>, outcome: Opti
             if enables { "with authentication on" } else { "without switching authentication on" };
         say(&format!("{verb} {} and {}, {switch}", counted(users, "user"), counted(roles, "role")));
     }
-}
-
-const fn version(revision: i64) -> Version {
-    Version(revision.unsigned_abs())
 }
 
 /// One import into the cluster.

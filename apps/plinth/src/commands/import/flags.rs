@@ -1,10 +1,12 @@
 //! The flags of `plinth import`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use plinth_api::leases::Ttl;
+use plinth_system_config::backup::EtcdSource;
 use plinth_types::Version;
 
 use crate::flags::{ConfirmArgs, ESCAPED_HELP, KeyArgs, durations};
@@ -91,6 +93,28 @@ pub struct EtcdSourceArgs {
     /// File with that user's password
     #[arg(long, value_name = "FILE", requires = "etcd_user")]
     pub etcd_password_file: Option<PathBuf>,
+}
+
+impl EtcdSourceArgs {
+    /// Returns the way to etcd, with each file's path as `locate` gives it.
+    pub(crate) fn source(
+        &self,
+        locate: fn(&Path) -> io::Result<PathBuf>,
+    ) -> io::Result<EtcdSource> {
+        let file = |path: &Option<PathBuf>| -> io::Result<Option<String>> {
+            let path = path.as_deref().map(locate).transpose()?;
+            Ok(path.map(|path| path.display().to_string()))
+        };
+        let urls = self.from_etcd.as_deref().unwrap_or_default();
+        Ok(EtcdSource {
+            endpoints: urls.split(',').map(str::to_owned).collect(),
+            ca_file: file(&self.etcd_cacert)?,
+            certificate_file: file(&self.etcd_cert)?,
+            key_file: file(&self.etcd_key)?,
+            user: self.etcd_user.clone(),
+            password_file: file(&self.etcd_password_file)?,
+        })
+    }
 }
 
 /// The formats that `plinth import` reads.

@@ -1,15 +1,15 @@
 //! The cluster's side of `plinth compare`: its keys and leases in etcd's terms, and the differences of its users.
 
-use plinth_api::Nothing;
 use plinth_api::import::ImportedKey;
 use plinth_api::import::comparison::{
     AccountsQuery, ComparedAccounts, ComparedKeys, ComparedLeases, KeysQuery, LeasesQuery,
 };
+use plinth_api::{Nothing, Problem};
 use plinth_data::copy::Copier;
 use plinth_data::lease_ids::etcd_lease_id;
 use plinth_import::accounts::ClusterAccounts;
 use plinth_service::{Answer, Fails as _, Failure, Json, Query, Routes};
-use plinth_types::{Key, KeyRange, KeyRow, Version};
+use plinth_types::{KeyRange, KeyRow, Version};
 use utoipa_axum::routes;
 
 use crate::routes::admission::Admitted;
@@ -30,8 +30,8 @@ async fn keys(
     _: Query<Nothing>,
     Json(query): Json<KeysQuery>,
 ) -> Answer<ComparedKeys> {
-    let copier = Copier::new(admitted.authenticate(&()).await?, &Key::default())?;
-    Box::pin(read_keys(&copier, &query)).await.map(Json)
+    let copier = Copier::for_comparison(admitted.authenticate(&()).await?)?;
+    Box::pin(read_keys(admitted.gateway(), &copier, &query)).await.map(Json)
 }
 
 /// Returns a page of the leases of etcd's API.
@@ -41,7 +41,7 @@ async fn leases(
     _: Query<Nothing>,
     Json(query): Json<LeasesQuery>,
 ) -> Answer<ComparedLeases> {
-    let copier = Copier::new(admitted.authenticate(&()).await?, &Key::default())?;
+    let copier = Copier::for_comparison(admitted.authenticate(&()).await?)?;
     Box::pin(copier.etcd_leases(query.from)).await.map(Json)
 }
 
@@ -52,10 +52,8 @@ async fn accounts(
     _: Query<Nothing>,
     Json(query): Json<AccountsQuery>,
 ) -> Answer<ComparedAccounts> {
-    let scoped = admitted.authenticate(&()).await?;
-    scoped.principal().may_copy_everything()?;
-
-    let topology = scoped.topology().await?;
+    let copier = Copier::for_comparison(admitted.authenticate(&()).await?)?;
+    let topology = copier.scoped().topology().await?;
     let config = &topology.live.recorded.config;
     let cluster = ClusterAccounts {
         users: &config.users,
@@ -66,7 +64,11 @@ async fn accounts(
 }
 
 /// Returns the next keys.
-async fn read_keys(copier: &Copier<'_>, query: &KeysQuery) -> Result<ComparedKeys, Failure> {
+async fn read_keys(
+    gateway: &HttpGateway,
+    copier: &Copier<'_>,
+    query: &KeysQuery,
+) -> Result<ComparedKeys, Failure> {
     let selected = KeyRange::of_prefix(&query.prefix);
     let topology = copier.scoped().topology().await?;
     let backups = topology.backups();
@@ -83,6 +85,8 @@ async fn read_keys(copier: &Copier<'_>, query: &KeysQuery) -> Result<ComparedKey
         });
     };
     let version = copier.scoped().read_version().await?;
+    let followed_revision = gateway.observer.follower.revision_at(version).await;
+    let followed_revision = followed_revision.map_err(Problem::from)?;
     let page = copier.stored_rows(&range, version).await?;
 
     let mut keys = Vec::new();
@@ -97,5 +101,5 @@ async fn read_keys(copier: &Copier<'_>, query: &KeysQuery) -> Result<ComparedKey
         });
     }
     let next = page.rest.map(|rest| rest.from);
-    Ok(ComparedKeys { keys, next, followed_revision: None, is_tenant })
+    Ok(ComparedKeys { keys, next, followed_revision, is_tenant })
 }

@@ -9,6 +9,7 @@ use plinth_api::import::{
 };
 use plinth_api::users::{CHANGE_ACCOUNTS, ChangeAccounts};
 use plinth_api::{ErrorCode, Nothing};
+use plinth_data::engine::Scoped;
 use plinth_import::accounts::Installation;
 use plinth_import::{Importer, Phase, Position, check_prefix, version_floor};
 use plinth_service::{Answer, Fails as _, Failure, Json, LED, Query, Routes};
@@ -73,6 +74,16 @@ async fn begin(
         step.accounts = Some(Box::pin(steps.install(accounts, scoped.principal())).await?);
     }
     Ok(Json(step))
+}
+
+/// Begins the import of a whole etcd for a follower, which installs the users itself.
+pub(super) async fn begin_whole(
+    gateway: &HttpGateway,
+    scoped: &Scoped<'_>,
+    request: &BeginImport,
+) -> Result<(), Failure> {
+    let steps = Steps { gateway, importer: gateway.imports.importer(scoped, &request.id).await? };
+    Box::pin(steps.begin(request)).await.map(drop)
 }
 
 /// Stores up to 1,000 keys and leases of the import in progress. Watchers do not see them.

@@ -11,6 +11,7 @@ mod cluster;
 mod comparison;
 mod events;
 mod export;
+mod follow;
 mod import;
 mod issuers;
 mod members;
@@ -35,6 +36,7 @@ pub(super) fn routes() -> Routes<HttpGateway> {
         .merge(backup::routes())
         .merge(standby::routes())
         .merge(import::routes())
+        .merge(follow::routes())
         .merge(comparison::routes())
         .merge(read_only::routes())
         .merge(export::routes())

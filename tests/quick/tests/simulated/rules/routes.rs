@@ -21,7 +21,7 @@ const WITHOUT_KEYS: &[&str] = &[
 ];
 
 /// The administrator's jobs, which own the keys that they write, and cause the table's conditions.
-const JOBS: &[&str] = &["/v1/backup", "/v1/import", "/v1/read_only", "/v1/standby"];
+const JOBS: &[&str] = &["/v1/backup", "/v1/follow", "/v1/import", "/v1/read_only", "/v1/standby"];
 
 struct Route {
     method: String,

@@ -4,34 +4,20 @@
 //! refuses users who are identified by a certificate.
 
 use std::fs::File;
-use std::io::{self, Write as _};
-use std::path::Path;
-use std::sync::Arc;
+use std::io;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
-use http::Uri;
-use plinth_etcd::{SnapshotRequest, SnapshotResponse};
+use anyhow::Context as _;
+use plinth_follow::endpoint::{Endpoint, save_snapshot};
 use plinth_grpc::{CallError, Connection};
-use plinth_node::tls::{OLD_CERTIFICATE, is_old_certificate};
 use plinth_runtime::Runtime;
-use plinth_tls::Trust;
 use prost::Message;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use crate::commands::import::flags::EtcdSourceArgs;
-use crate::shared::input_file::check_free_space;
 
-const DEFAULT_PORT: u16 = 2379;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The wait for each part of a snapshot. Plinth reads all keys before it sends the first.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// HTTP/2's default window of 64 KiB would need a round trip for every few values.
 const WINDOW_BYTES: u32 = 4 << 20;
 
@@ -45,10 +31,11 @@ pub(super) struct Channel {
 
 impl Channel {
     /// Checks the flags and reads the certificates, without connecting.
-    pub(super) fn new(urls: &str, args: &EtcdSourceArgs) -> anyhow::Result<Channel> {
+    pub(super) fn new(args: &EtcdSourceArgs) -> anyhow::Result<Channel> {
         let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let source = args.source(|path| Ok(path.to_owned()))?;
         let endpoints: anyhow::Result<_> =
-            urls.split(',').map(|url| Endpoint::new(url, args)).collect();
+            source.endpoints.iter().map(|url| Endpoint::new(url, &source)).collect();
         Ok(Channel { executor, endpoints: endpoints?, connection: None })
     }
 
@@ -74,9 +61,7 @@ impl Channel {
         executor.block_on(async {
             let open = match connection.take() {
                 Some(open) => open,
-                None => timeout(CONNECT_TIMEOUT, endpoints[0].connect(executor))
-                    .await
-                    .context("no connection in time")??,
+                None => connect(&endpoints[0], executor).await?,
             };
 
             let call = open.call::<Response>(method, token, request);
@@ -91,108 +76,19 @@ impl Channel {
     /// Saves a snapshot in a temporary file without a name. The inner error is that of the disk, which no retry cures.
     pub(super) fn snapshot(&self, token: Option<&str>) -> Result<io::Result<File>, CallError> {
         self.executor.block_on(async {
-            let connecting = timeout(CONNECT_TIMEOUT, self.endpoints[0].connect(&self.executor));
-            let connection = connecting.await.context("no connection in time")??;
-            let request = SnapshotRequest::default();
-            let call = connection.download("/etcdserverpb.Maintenance/Snapshot", token, &request);
-            let mut parts =
-                timeout(SNAPSHOT_TIMEOUT, call).await.context("no response in time")??;
-
-            let (mut saved, mut is_first) = (tempfile::tempfile(), true);
-            while let Ok(file) = &mut saved {
-                let next = timeout(SNAPSHOT_TIMEOUT, parts.try_next::<SnapshotResponse>());
-                let Some(part) = next.await.context("no response in time")?? else { break };
-
-                let space = if is_first { check_free_space(part.remaining_bytes) } else { Ok(()) };
-                is_first = false;
-                if let Err(error) = space.and_then(|()| file.write_all(&part.blob)) {
-                    return Ok(Err(error));
-                }
-            }
-            Ok(saved)
+            let connection = connect(&self.endpoints[0], &self.executor).await?;
+            save_snapshot(&Runtime::real(), &connection, token, &std::env::temp_dir()).await
         })
     }
 }
 
-struct Endpoint {
-    /// The scheme and the authority.
-    origin: String,
-    /// `host:port`.
-    address: String,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
-}
-
-impl Endpoint {
-    /// Like etcdctl, uses TLS for a bare `host:port` if a certificate is given.
-    fn new(url: &str, args: &EtcdSourceArgs) -> anyhow::Result<Endpoint> {
-        const FORM: &str = "--from-etcd must be URLs of the form http://host:port or https://host:port, separated by commas";
-        let uri: Uri = url.parse().ok().context(FORM)?;
-        let host = uri.host().context(FORM)?;
-        ensure!(matches!(uri.path(), "" | "/") && !url.contains('@'), FORM);
-        let has_files = args.etcd_cacert.is_some() || args.etcd_cert.is_some();
-        let is_encrypted = match uri.scheme_str() {
-            Some("http") if has_files => bail!("certificates need an https:// URL in --from-etcd"),
-            Some("http") => false,
-            Some("https") => true,
-            Some(_) => bail!(FORM),
-            None => has_files,
-        };
-        let address = format!("{host}:{}", uri.port_u16().unwrap_or(DEFAULT_PORT));
-        if !is_encrypted {
-            return Ok(Endpoint { origin: format!("http://{address}"), address, tls: None });
-        }
-        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).context(FORM)?;
-        let tls = Some((connector(args)?, name));
-        Ok(Endpoint { origin: format!("https://{address}"), address, tls })
-    }
-
-    async fn connect(&self, executor: &tokio::runtime::Runtime) -> anyhow::Result<Connection> {
-        let stream = Runtime::real().network().connect(&self.address).await?;
-        match &self.tls {
-            Some((tls, name)) => {
-                self.handshake(executor, tls.connect(name.clone(), stream).await?).await
-            }
-            None => self.handshake(executor, stream).await,
-        }
-    }
-
-    async fn handshake(
-        &self,
-        executor: &tokio::runtime::Runtime,
-        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    ) -> anyhow::Result<Connection> {
-        let (connection, driver) =
-            Connection::handshake(stream, &self.origin, WINDOW_BYTES).await?;
-        drop(executor.spawn(driver));
-        Ok(connection)
-    }
-}
-
-fn connector(args: &EtcdSourceArgs) -> anyhow::Result<TlsConnector> {
-    let read = |path: &Path| {
-        plinth_runtime::read_user_file(path)
-            .with_context(|| format!("cannot read {}", path.display()))
-    };
-    let mut config = match &args.etcd_cacert {
-        Some(path) => Trust::Authorities(&read(path)?).config().context("--etcd-cacert")?,
-        None => Trust::System.config()?,
-    };
-    if let (Some(certificate), Some(key)) = (&args.etcd_cert, &args.etcd_key) {
-        let chain: Result<_, _> = CertificateDer::pem_slice_iter(&read(certificate)?).collect();
-        let key = PrivateKeyDer::from_pem_slice(&read(key)?).context("--etcd-key")?;
-        let identity =
-            CertifiedKey::from_der(chain.context("--etcd-cert")?, key, config.crypto_provider());
-        let file = certificate.display();
-        let identity = match identity {
-            Err(rustls::Error::InvalidCertificate(cause)) if is_old_certificate(&cause) => {
-                bail!("--etcd-cert {file} {OLD_CERTIFICATE}")
-            }
-            other => {
-                other.with_context(|| format!("cannot use --etcd-cert {file} with --etcd-key"))?
-            }
-        };
-        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(identity));
-    }
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(TlsConnector::from(Arc::new(config)))
+async fn connect(
+    endpoint: &Endpoint,
+    executor: &tokio::runtime::Runtime,
+) -> anyhow::Result<Connection> {
+    let runtime = Runtime::real();
+    let connecting = timeout(CONNECT_TIMEOUT, endpoint.connect(&runtime, WINDOW_BYTES));
+    let (connection, driver) = connecting.await.context("no connection in time")??;
+    drop(executor.spawn(driver));
+    Ok(connection)
 }

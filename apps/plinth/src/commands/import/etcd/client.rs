@@ -51,7 +51,7 @@ impl Client {
     pub(crate) fn new(args: &EtcdSourceArgs, prefix: &[u8]) -> Result<Client, Refused> {
         let url = args.from_etcd.clone().unwrap_or_default();
         let usage = |error: anyhow::Error| Refused::new(USAGE, format!("{error:#}"));
-        let channel = Channel::new(&url, args).map_err(usage)?;
+        let channel = Channel::new(args).map_err(usage)?;
         let login = login(args).map_err(usage)?;
         Ok(Client {
             channel,

@@ -1,19 +1,50 @@
-//! Translates the users and roles of a snapshot into the request of an import. No I/O.
+//! Translates etcd's keys, users and roles into those of an import. No I/O.
 //!
-//! Whatever Plinth cannot hold is left out with a warning, so nobody gets more access than etcd gave.
+//! A user or role that Plinth cannot hold is left out with a warning, so nobody gets more access than etcd gave.
 
-use plinth_api::import::ImportedAccounts;
-use plinth_etcd::{RoleAccess, RolePermission};
+use plinth_api::import::{ImportedAccounts, ImportedKey, REVISION_LIMIT};
+use plinth_client::check_imported_key;
+use plinth_etcd::{KeyValue, RoleAccess, RolePermission};
 use plinth_etcd_snapshot::{Accounts, RoleRecord, UserRecord};
 use plinth_system_config::{
     Account, PasswordHash, ROOT_ROLE, RangeAccess, RangeGrant, Role, user_of_etcd_name,
 };
-use plinth_types::Key;
+use plinth_types::{Key, Value, Version};
 
-use crate::output::escapes::escape;
+/// Returns the version that has the number of a revision.
+#[must_use]
+pub const fn version(revision: i64) -> Version {
+    Version(revision.unsigned_abs())
+}
+
+/// Returns a key with its value, revisions and lease.
+#[must_use]
+pub fn imported_key(pair: KeyValue) -> ImportedKey {
+    ImportedKey {
+        key: Key(pair.key),
+        value: Value(pair.value),
+        created: version(pair.create_revision),
+        changed: version(pair.mod_revision),
+        count: pair.version.unsigned_abs(),
+        lease: pair.lease,
+    }
+}
+
+/// Checks that the cluster can hold a key.
+///
+/// # Errors
+/// A sentence that names the key and its fault.
+pub fn check_fits(key: &ImportedKey) -> Result<(), String> {
+    check_imported_key(key, REVISION_LIMIT)
+}
+
+fn escape(name: &[u8]) -> String {
+    Key::from(name).to_string()
+}
 
 /// Returns the accounts, and a warning for each thing that is left out.
-pub(crate) fn translate(accounts: Accounts) -> (ImportedAccounts, Vec<String>) {
+#[must_use]
+pub fn imported_accounts(accounts: Accounts) -> (ImportedAccounts, Vec<String>) {
     let mut imported =
         ImportedAccounts { enabled: accounts.is_enabled, ..ImportedAccounts::default() };
     let mut warnings = Vec::new();
@@ -100,7 +131,7 @@ mod tests {
         };
         let permissions = vec![permission(2, "b"), permission(0, "a"), permission(7, "c")];
         let options = Some(UserAddOptions { no_password: true });
-        let (imported, warnings) = translate(Accounts {
+        let (imported, warnings) = imported_accounts(Accounts {
             is_enabled: true,
             users: vec![
                 user("anonymous", &hash(10), &["gone", "jobs", "root"]),
@@ -126,7 +157,7 @@ mod tests {
 
     #[test]
     fn each_omission_has_a_warning_without_the_hash() {
-        let (imported, warnings) = translate(Accounts {
+        let (imported, warnings) = imported_accounts(Accounts {
             is_enabled: true,
             users: vec![user(&"n".repeat(256), "", &[]), user("slow", &hash(31), &[])],
             roles: vec![RoleRecord { name: vec![0xff], permissions: Vec::new() }],
@@ -142,7 +173,7 @@ mod tests {
     fn the_savers_token_does_not_become_a_password() {
         let saver = UserRecord { password_is_token: true, ..user("root", &hash(10), &["root"]) };
         let (imported, warnings) =
-            translate(Accounts { is_enabled: true, users: vec![saver], roles: Vec::new() });
+            imported_accounts(Accounts { is_enabled: true, users: vec![saver], roles: Vec::new() });
 
         let expected = Account { roles: [ROOT_ROLE.to_owned()].into(), ..Account::default() };
         assert_eq!(Vec::from_iter(imported.users.into_values()), [expected]);

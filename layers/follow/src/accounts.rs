@@ -1,0 +1,194 @@
+//! Copies etcd's users and roles whenever they have changed.
+//!
+//! Only a snapshot has the hashes of passwords, so each change costs a download. An etcd without
+//! users needs none.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::Duration;
+
+use plinth_access::gatekeeper::Gatekeeper;
+use plinth_api::import::ImportedAccounts;
+use plinth_api::users::ChangeAccounts;
+use plinth_backup::Error;
+use plinth_backup::jobs::{Config, Order, WITHIN};
+use plinth_client::RawCommit;
+use plinth_etcd::{AuthRolesResponse, AuthStatusResponse, AuthUsersResponse};
+use plinth_etcd_snapshot::accounts_of;
+use plinth_import::accounts::Installation;
+use plinth_system_config::backup::BackupChange;
+use plinth_system_config::{Account, AccountChange};
+use plinth_types::UserName;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::client::{Client, unusable};
+use crate::holder::Holder;
+use crate::state::{AuthStamp, from_json, own_key, set_json};
+use crate::translate::imported_accounts;
+
+/// etcd serves each poll through its log.
+const POLL: Duration = Duration::from_secs(2);
+/// The most warnings that the job's row keeps.
+const WARNINGS: usize = 10;
+
+/// The users and roles that were ever copied. They are removed once etcd no longer has them.
+#[derive(Default, Serialize, Deserialize)]
+struct CopiedNames {
+    users: BTreeSet<UserName>,
+    roles: BTreeSet<String>,
+}
+
+pub(crate) async fn stamp(etcd: &Client) -> Result<AuthStamp, Error> {
+    let status: AuthStatusResponse =
+        etcd.call("/etcdserverpb.Auth/AuthStatus", &()).await.map_err(unusable)?;
+    Ok(AuthStamp { is_enabled: status.enabled, revision: status.auth_revision })
+}
+
+/// Keeps the users current, and starts the forwarding once the cluster has them.
+pub(crate) async fn follow(
+    holder: &Holder<'_>,
+    gatekeeper: &Gatekeeper,
+    directory: &Path,
+) -> Result<Infallible, Error> {
+    let (following, mut downloaded) = (holder.following, None);
+    let mut is_forwarding = following.is_forwarding;
+    loop {
+        let mut pause = POLL;
+        let mut is_current = !following.copies_users;
+        if following.copies_users {
+            let stamp = stamp(holder.etcd).await?;
+            is_current = holder.claim.job().await.accounts == Some(stamp);
+            if !is_current {
+                // A change that is refused here is tried again without another download.
+                let began = Instant::now();
+                let (accounts, warnings) = match downloaded.take() {
+                    Some((known, found)) if known == stamp => found,
+                    _ => download(holder, directory).await?,
+                };
+                pause = pause.max(began.elapsed());
+                is_current = adopt(holder, gatekeeper, &accounts, &warnings, stamp).await?;
+                downloaded = Some((stamp, (accounts, warnings)));
+            }
+        }
+
+        if is_current && !is_forwarding {
+            holder.env.change(BackupChange::ForwardToEtcd(following.id.clone())).await?;
+            is_forwarding = true;
+        }
+        sleep(pause).await;
+    }
+}
+
+/// Returns etcd's users and roles, and a warning for each that is left out.
+async fn download(
+    holder: &Holder<'_>,
+    directory: &Path,
+) -> Result<(ImportedAccounts, Vec<String>), Error> {
+    let etcd = holder.etcd;
+    let users: AuthUsersResponse =
+        etcd.call("/etcdserverpb.Auth/UserList", &()).await.map_err(unusable)?;
+    let roles: AuthRolesResponse =
+        etcd.call("/etcdserverpb.Auth/RoleList", &()).await.map_err(unusable)?;
+    if users.users.is_empty() && roles.roles.is_empty() {
+        return Ok(Default::default());
+    }
+
+    let saved = etcd.snapshot(directory).await.map_err(unusable)?;
+    let accounts = holder.env.runtime.unblock(move || saved.and_then(accounts_of)).await;
+    accounts.map(imported_accounts).map_err(|error| {
+        let directory = directory.display();
+        Error::Settings(format!("cannot use a snapshot of etcd in {directory}: {error}"))
+    })
+}
+
+/// Installs the accounts, and notes the result in the job. Returns false if they are refused.
+async fn adopt(
+    holder: &Holder<'_>,
+    gatekeeper: &Gatekeeper,
+    accounts: &ImportedAccounts,
+    omissions: &[String],
+    stamp: AuthStamp,
+) -> Result<bool, Error> {
+    let warnings = match install(holder, gatekeeper, accounts).await {
+        Ok(warnings) => warnings,
+        Err(Error::Refused(why)) => {
+            holder.claim.edit(|job| job.account_obstacle = Some(why)).await;
+            return Ok(false);
+        }
+        Err(error) => return Err(error),
+    };
+
+    let warnings: BTreeSet<String> = omissions.iter().cloned().chain(warnings).collect();
+    let warnings: Vec<String> = warnings.into_iter().take(WARNINGS).collect();
+    let saved = holder.claim.save(|job| {
+        (job.accounts, job.account_obstacle, job.warnings) = (Some(stamp), None, warnings);
+    });
+    saved.await.map(|_| true)
+}
+
+async fn install(
+    holder: &Holder<'_>,
+    gatekeeper: &Gatekeeper,
+    accounts: &ImportedAccounts,
+) -> Result<Vec<String>, Error> {
+    let stored = holder.env.database.get(&own_key("accounts"), WITHIN).await?.value;
+    let mut copied: CopiedNames = stored.as_ref().and_then(from_json).unwrap_or_default();
+    let is_first = copied.users.is_empty() && copied.roles.is_empty();
+    if is_first && *accounts == ImportedAccounts::default() {
+        return Ok(Vec::new());
+    }
+
+    let topology = holder.env.topology()?;
+    let installation = Installation::plan(accounts, None, &topology, gatekeeper)
+        .map_err(|failure| Error::Refused(failure.0.detail.clone()))?;
+    let Some(change) = installation.change.clone() else {
+        return Ok(installation.outcome().warnings);
+    };
+
+    // The names are stored first, so that the next holder removes what this one installs.
+    copied.users.extend(accounts.users.keys().cloned());
+    copied.roles.extend(accounts.roles.keys().cloned());
+    let mut commit = RawCommit::default();
+    commit.mutations.push(set_json(own_key("accounts"), &copied));
+    holder.commit(commit, |_| {}).await?;
+
+    let config = &topology.live.recorded.config;
+    let mut changes = vec![change];
+    changes.extend(removals(copied, accounts, config));
+
+    // A former holder, whose request comes late, has seen other users, and so cannot replace these.
+    let mut access_checksum = Some(config.access_checksum());
+    for change in changes {
+        let order = ChangeAccounts { change, access_checksum: access_checksum.take() };
+        (holder.env.order)(Order::Accounts(order)).await.map_err(|problem| {
+            Error::Refused(format!("cannot install etcd's users: {}", problem.detail))
+        })?;
+    }
+
+    // Later copies find etcd's own users here, which is no news.
+    let earlier = holder.claim.job().await.warnings;
+    Ok(if is_first { installation.outcome().warnings } else { earlier })
+}
+
+/// Returns the changes that remove what etcd no longer has. A user of the cluster's own stays.
+fn removals(copied: CopiedNames, wanted: &ImportedAccounts, config: &Config) -> Vec<AccountChange> {
+    let mut changes = Vec::new();
+    for user in copied.users.into_iter().filter(|user| !wanted.users.contains_key(user)) {
+        match config.users.get(&user) {
+            Some(known) if known.from_etcd => changes.push(AccountChange::RemoveUser { user }),
+            Some(known) if known.password.is_some() || !known.roles.is_empty() => {
+                let users = [(user, Account::default())].into();
+                changes.push(AccountChange::Install { users, roles: [].into(), enable: false });
+            }
+            _ => {}
+        }
+    }
+    for role in copied.roles {
+        if !wanted.roles.contains_key(&role) && config.roles.contains_key(&role) {
+            changes.push(AccountChange::RemoveRole { role });
+        }
+    }
+    changes
+}
