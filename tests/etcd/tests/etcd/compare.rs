@@ -1,4 +1,6 @@
-//! `plinth compare`, after an import.
+//! `plinth compare`, after an import and while the cluster follows etcd.
+
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::ensure;
 use etcd_client::{Txn, TxnOp};
@@ -136,4 +138,58 @@ fn an_import_is_compared_at_its_revision_even_after_a_compaction() -> Outcome {
     plinth.cli.run(&["put", "spoiled", "2"])?;
     assert_eq!(differences(&cli, &at_import)?, ["key spoiled value"]);
     Ok(())
+}
+
+/// Writes, deletes, grants, revokes and compacts until the flag is set.
+fn churn(etcdctl: &Program, is_done: &AtomicBool) -> Outcome {
+    let mut earlier_revision = None;
+    for round in 0.. {
+        let granted = etcdctl.run(&["lease", "grant", "600"])?;
+        let lease = granted.split(' ').nth(1).unwrap();
+        for step in 0..10 {
+            let key = format!("many/{:05}", (round * 10 + step) * 997 % MANY);
+            etcdctl.run(&["put", &key, "changed", "--lease", lease])?;
+        }
+        etcdctl.run(&["lease", "revoke", lease])?;
+
+        let put: Value = serde_json::from_str(&etcdctl.run(&["put", "round", "", "-w", "json"])?)?;
+        if let Some(revision) = earlier_revision.replace(put["header"]["revision"].to_string()) {
+            etcdctl.run(&["compact", &revision])?;
+        }
+        if is_done.load(Ordering::Relaxed) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_follower_equals_an_etcd_that_changes_and_compacts() -> Outcome {
+    let (plinth, etcd, directory) = (Plinth::dev()?, Etcd::start(&[])?, tempfile::tempdir()?);
+    block_on(fill(&etcd.url))?;
+    let (source, cli) = (etcdctl(&etcd.url)?, plinth.cli.with(&["--from-etcd", &etcd.url]));
+    cli.run(&["follow"])?;
+
+    let is_done = AtomicBool::new(false);
+    let results = std::thread::scope(|scope| {
+        let writer = scope.spawn(|| churn(&source, &is_done));
+        let results: anyhow::Result<Vec<_>> = (0..3).map(|_| compare(&cli, &[])).collect();
+        is_done.store(true, Ordering::Relaxed);
+        writer.join().unwrap().and(results)
+    })?;
+    for (status, report) in results {
+        assert_eq!((status, &report["equal"]), (0, &json!(true)), "{report}");
+    }
+
+    // Nobody can write to a follower's copy, so a twin of etcd gets another value at the same revision.
+    let file = directory.path().join("snapshot.db").display().to_string();
+    source.run(&["snapshot", "save", &file])?;
+    let twin = Etcd::restore(&file)?;
+    etcdctl(&twin.url)?.run(&["put", "round", "spoiled"])?;
+    source.run(&["put", "round", "last"])?;
+    eventually("the key differs", || {
+        let found = differences(&plinth.cli, &["--from-etcd", &twin.url])?;
+        ensure!(found == ["key round value"], "{found:?}");
+        Ok(())
+    })
 }
