@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-helm test-alerts test-connections test-snapshot test-standby test-absence test-space test-large test-model bench cost profile scale release package test-package
+  test-kubernetes test-pods test-helm test-alerts test-connections test-snapshot test-standby test-absence test-space test-large test-model bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -146,6 +146,12 @@ test-kubernetes: setup-full ## run a Kubernetes control plane
 	tools/isolate $(PYTHON) -m kube $(or $(EXECUTABLE),$(PLINTH)) \
 	  $(or $(KUBE_BIN),$(error set KUBE_BIN)) $(TRIALS) --gigabytes $(GIGABYTES) $(if $(QUIET_MINUTES),--minutes $(QUIET_MINUTES)) \
 	  $(if $(SECONDS),--seconds $(SECONDS)) $(if $(PHASES),--phases $(PHASES)) $(if $(SYSTEMS),--systems $(SYSTEMS)) $(if $(NO_LIMITS),--no-limits)
+
+test-pods: SYSTEMS ?= plinth etcd
+test-pods: setup-full ## run real pods on a Kubernetes whose store is upgraded, killed and frozen
+	$(if $(EXECUTABLE),,$(BUILD))
+	@previous=$(or $(PREVIOUS_EXECUTABLE),$$(tools/packaging/previous-release $(PREVIOUS))) && \
+	  tools/trials/test-pods $(or $(EXECUTABLE),$(PLINTH)) "$$previous" $(SYSTEMS)
 
 test-helm: setup-full ## restart, empty, scale and restore the Helm chart on a real kubelet
 	$(if $(EXECUTABLE),,$(BUILD))

@@ -16,11 +16,12 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from harness import require
+from harness.authority import Authority
 
 from ..control_plane import PORT, ControlPlane
 from ..processes import TIMEOUT_SECONDS, Plinth
 from . import imitated, noisy
-from .access import Authority, prefix_of
+from .access import prefix_of
 from .phases import NEED_LIMITS, NEED_PLINTH, PHASES
 from .real import ControllerManager, RealTenant
 from .results import Figures, Row, Systems, table

@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from harness import running
+from harness.authority import Authority
 from harness.real_etcd import PORT, RealEtcd
 
 from ..processes import ETCD_PORT, Plinth
-from .access import Access, Authority
+from .access import Access
 
 
 @contextlib.contextmanager

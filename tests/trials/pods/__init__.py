@@ -1,0 +1,1 @@
+"""A whole Kubernetes, with real pods, whose store is disturbed."""
