@@ -1,5 +1,6 @@
 //! The requests that resuming watches cost, and the delay of a lone write's event.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -364,6 +365,45 @@ fn the_watch_of_one_key_waits_for_no_second_sync() {
         };
         let (response, event) = tokio::join!(biased; write, event);
         assert!(event < response + SYNC / 2, "the event took {:?} longer", event - response);
+    });
+}
+
+/// Slow commits overlap, as beside large puts. A storage then has later changes that are not committed yet.
+#[test]
+fn an_event_does_not_wait_for_the_commits_behind_it() {
+    const WRITES: u32 = 20;
+
+    let mut shape = Shape::default();
+    shape.parameters.majority_commit = 1;
+    simulate(&shape, None, async |bed| {
+        let mut after = bed.anonymous.send("GET /v1/read_version").await.field("version");
+        (0..3).for_each(|node| slow_down(bed, node, 7 * SYNC));
+
+        let writes = join_all((1..=WRITES).map(async |turn| {
+            sleep(SECOND / 10 * turn).await;
+            let request = format!("PUT /v1/keys/slow{turn} v");
+            let version = bed.anonymous.send(&request).await.field("version");
+            (version, Instant::now())
+        }));
+        let watch = async {
+            let mut events = BTreeMap::new();
+            while events.len() < WRITES as usize {
+                let request = format!("GET /v1/keys?prefix=slow&watch&wait=5s&after={after}");
+                let reply = bed.anonymous.send(&request).await;
+                let page = reply.json();
+                for change in page["changes"].as_array().expect("changes") {
+                    events.insert(number(&change["version"]).to_string(), Instant::now());
+                }
+                after = reply.field("version");
+            }
+            events
+        };
+
+        let (responses, events) = tokio::join!(biased; writes, watch);
+        for (version, response) in responses {
+            let delay = events[&version].saturating_duration_since(response);
+            assert!(delay < 2 * SYNC, "the event of version {version} took {delay:?} longer");
+        }
     });
 }
 
