@@ -328,7 +328,7 @@ impl CommitProxy {
         let served = self.served.as_ref()?;
         let times = [
             served.admission.next_due(self.limits.rate_wait),
-            served.batches.next_due(self.now, self.limits.batch_wait),
+            served.batches.next_due(self.limits.batch_wait),
             served.progress.announcement_due(self.limits.news_wait),
         ];
         times.into_iter().flatten().min()

@@ -41,6 +41,8 @@ pub(super) struct Batches {
     waiting_members: usize,
     /// When the first waiting transaction arrived or the last batch took some, whichever is later.
     waiting_since: Duration,
+    /// When [`Batches::take_next`] last judged whether they are due.
+    judged_at: Duration,
     in_flight: BTreeMap<Work, Batch>,
     /// When the last batch with transactions began.
     last_began: Duration,
@@ -66,6 +68,7 @@ impl Batches {
 
     /// Removes the next batch's transactions from the queue, if that batch may begin now.
     pub(super) fn take_next(&mut self, now: Duration, limits: &Limits) -> Option<Batch> {
+        self.judged_at = now;
         let max_transactions = usize::from(limits.batch_transactions.min(CommittedAttempts::LIMIT));
         let is_due = self.waiting_members >= max_transactions
             || self.waiting_bytes >= limits.batch_bytes
@@ -115,10 +118,12 @@ impl Batches {
     }
 
     /// Returns the time at which the waiting transactions become due. After that they wait for a batch in flight instead.
-    pub(super) fn next_due(&self, now: Duration, batch_wait: Duration) -> Option<Duration> {
+    ///
+    /// The time may have passed: timers fire late, and an event that begins no batch can come first.
+    pub(super) fn next_due(&self, batch_wait: Duration) -> Option<Duration> {
         let times =
             self.linger.map(|it| it.until).into_iter().chain([self.waiting_since + batch_wait]);
-        times.filter(|at| !self.waiting.is_empty() && *at > now).min()
+        times.filter(|at| !self.waiting.is_empty() && *at > self.judged_at).min()
     }
 
     pub(super) fn insert(&mut self, id: Work, batch: Batch) {

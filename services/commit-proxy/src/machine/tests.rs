@@ -396,6 +396,21 @@ fn a_batch_lingers_briefly_and_in_proportion_to_the_last_one() {
 }
 
 #[test]
+fn an_event_just_before_a_late_timer_does_not_prolong_the_linger() {
+    let mut play = after_first_batch(Duration::from_micros(300), 1);
+    let end = play.proxy.next_tick().unwrap();
+
+    // The slowest log's response to the first batch sets the time, and nothing else.
+    play.proxy.set_time(end + Duration::from_micros(50));
+    assert_eq!(play.proxy.next_tick(), Some(end));
+
+    let commands = play.proxy.tick();
+    play.take(commands);
+    assert_eq!(tickets(&play.call()), [1]);
+    assert_eq!(play.proxy.next_tick(), None);
+}
+
+#[test]
 fn a_notice_follows_the_report_and_leaves_out_the_empty_batch() {
     let mut play = Play::new(open());
     play.commit(1, set("a"));
