@@ -71,7 +71,6 @@ pub(crate) async fn follow(holder: &Holder<'_>) -> Result<Infallible, Error> {
         let job = holder.claim.job().await;
         let can_continue = (compacted.max(1)..=latest).contains(&job.revision);
         if !can_continue || job.loss_floor != loss_floor {
-            holder.env.runtime.mark("follow.loads");
             let mut commit = RawCommit::default();
             commit.mutations.push(Mutation::ClearRange(own_rows("unfit/")));
             commit.mutations.push(Mutation::Clear { key: own_key("changes") });

@@ -125,7 +125,6 @@ async fn prepare(holder: &Holder<'_>, switch: &Switch, leases: &mut Leases) -> R
 async fn close(holder: &Holder<'_>, switch: &Switch, leases: &mut Leases) -> Result<bool, Error> {
     // Unlike NOSPACE, this alarm also refuses deletions, and stops the expiry of leases.
     alarm(holder.etcd, AlarmAction::Activate, *switch.alarm_members().end()).await?;
-    holder.env.runtime.mark("follow.fenced");
 
     let last = leases.copy(holder, false).await?;
     catch_up(holder, last, LAST_CHANGES).await?;

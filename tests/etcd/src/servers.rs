@@ -71,7 +71,7 @@ impl Plinth {
 pub struct Etcd {
     /// The client URL.
     pub url: String,
-    _cluster: EtcdCluster,
+    cluster: EtcdCluster,
     _directory: TempDir,
 }
 
@@ -102,6 +102,16 @@ impl Etcd {
         Etcd::run(directory, &[])
     }
 
+    /// Kills the server, and starts it again with its data.
+    ///
+    /// # Errors
+    /// It does not end, or does not start.
+    pub fn crash(&mut self) -> anyhow::Result<()> {
+        self.cluster.kill(&self.url)?;
+        self.cluster.restart(&self.url)?;
+        self.cluster.wait_until_listening()
+    }
+
     fn run(directory: TempDir, flags: &[&str]) -> anyhow::Result<Etcd> {
         // The shortest lease lasts one and a half election timeouts.
         let quick = [
@@ -113,6 +123,6 @@ impl Etcd {
         let flags = [&quick[..], flags].concat();
         let cluster = EtcdCluster::start(&tool("etcd")?, directory.path(), 1, &flags)?;
         cluster.wait_until_listening()?;
-        Ok(Etcd { url: cluster.urls()[0].clone(), _cluster: cluster, _directory: directory })
+        Ok(Etcd { url: cluster.urls()[0].clone(), cluster, _directory: directory })
     }
 }

@@ -15,6 +15,7 @@ mod compare;
 mod concurrency;
 mod differences;
 mod failures;
+mod following;
 mod go_example;
 mod grpcio;
 mod history;
@@ -31,6 +32,7 @@ mod runbooks;
 mod security;
 mod shared_locks;
 mod snapshots;
+mod switches;
 mod tenant_moves;
 mod watches;
 

@@ -16,6 +16,7 @@ mod defragmentation;
 mod etcd_maintenance;
 mod events;
 mod fairness;
+mod following;
 mod groups;
 mod holds;
 mod idle;

@@ -1,0 +1,177 @@
+//! A cluster follows a real etcd, forwards its clients' calls, and takes over.
+
+use anyhow::{Context as _, ensure};
+use etcd_client::{LockOptions, WatchOptions};
+use plinth_test_etcd::{Etcd, Plinth, Program, etcdctl};
+use plinth_test_processes::{PATIENCE, eventually};
+use serde_json::Value;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::Outcome;
+use crate::cases::{Session, block_on, events, fields, next, revision};
+
+pub(crate) fn state(cli: &Program) -> anyhow::Result<Value> {
+    Ok(serde_json::from_str::<Value>(&cli.run(&["follow", "--json"])?)?["etcd"].take())
+}
+
+fn run(etcdctl: &Program, commands: &[&str]) -> Outcome {
+    commands.iter().try_for_each(|line| etcdctl.run(&Vec::from_iter(line.split(' '))).map(drop))
+}
+
+#[test]
+fn watches_leases_and_locks_outlast_the_switch() -> Outcome {
+    let (plinth, etcd) = (Plinth::dev()?, Etcd::start(&[])?);
+    run(&etcdctl(&etcd.url)?, &["put quiet/1 old", "put other 1", "put other 2"])?;
+    plinth.cli.run(&["follow", "--from-etcd", &etcd.url])?;
+    plinth.cli.fails(&["import", "--abandon"], "plinth follow --stop")?;
+    block_on(async { timeout(PATIENCE, use_across_the_switch(&plinth, &etcd.url)).await? })?;
+
+    // etcd refuses deletions too, and what it accepts after all is reported.
+    let direct = etcdctl(&etcd.url)?;
+    direct.fails(&["del", "other"], "corrupt cluster")?;
+    assert!(state(&plinth.cli)?["direct_writes"].is_null());
+    run(&direct, &["alarm disarm", "put forgotten 1"])?;
+    eventually("the change is reported", || {
+        let findings = plinth.cluster.status()?.findings;
+        ensure!(findings.iter().any(|finding| finding.kind == "etcd_changed"), "{findings:?}");
+        Ok(())
+    })?;
+    plinth.cli.run(&["follow", "--stop"])?;
+    eventually("etcd is forgotten", || {
+        state(&plinth.cli)?.is_null().then_some(()).context("not yet")
+    })
+}
+
+async fn use_across_the_switch(plinth: &Plinth, etcd_url: &str) -> Outcome {
+    let url = plinth.url();
+    let (busy, quiet) =
+        (Session::connect(&url, "busy/").await?, Session::connect(&url, "quiet/").await?);
+    let mut busy_watch = busy.watch(WatchOptions::new()).await?;
+    let mut quiet_watch = quiet.watch(WatchOptions::new().with_start_revision(3)).await?;
+
+    let (holder, waiter) = (busy.grant(600).await?, busy.grant(600).await?);
+    let (mut keeper, mut renewals) = busy.client.lease_client().keep_alive(holder).await?;
+    let lock = |lease| {
+        let mut client = busy.client.lock_client();
+        async move { client.lock("lock", Some(LockOptions::new().with_lease(lease))).await }
+    };
+    let held = lock(holder).await?.key().to_vec();
+    let created = busy.put_leased("1", "forwarded", holder).await?;
+    let in_etcd = Session::connect(etcd_url, "").await?;
+    assert_eq!(fields(in_etcd.get("busy/1").await?.as_ref()), (created, created, 1, holder));
+
+    let switch = async {
+        while in_etcd.get(&format!("lock/{waiter:x}")).await?.is_none() {}
+
+        // None of these writes, nor those that etcd makes for the lock, counts as direct.
+        let cli = plinth.cli.clone();
+        spawn_blocking(move || cli.run(&["promote"])).await??;
+        let last = revision(in_etcd.client.kv_client().get("other", None).await?.header());
+        let later = busy.put("2", "switched").await?;
+        assert!(later > last && in_etcd.get("busy/2").await?.is_none());
+        assert_eq!(fields(busy.get("1").await?.as_ref()), (created, created, 1, holder));
+
+        keeper.keep_alive().await?;
+        assert_eq!(renewals.message().await?.map(|renewal| renewal.ttl()), Some(600));
+
+        // Each stream ends after all of etcd's events, and names the revision from which it resumes.
+        assert_eq!(busy.show_events(&events(&mut busy_watch, 1).await?), "1=forwarded");
+        for watch in [&mut busy_watch, &mut quiet_watch] {
+            assert_eq!(revision(next(watch).await?.header()), last);
+            assert!(next(watch).await.is_err());
+        }
+        let mut resumed = busy.watch(WatchOptions::new().with_start_revision(created + 1)).await?;
+        assert_eq!(busy.show_events(&events(&mut resumed, 1).await?), "2=switched");
+        let mut resumed = quiet.watch(WatchOptions::new().with_start_revision(last + 1)).await?;
+        quiet.put("2", "new").await?;
+        assert_eq!(quiet.show_events(&events(&mut resumed, 1).await?), "2=new");
+
+        anyhow::Ok(revision(busy.client.lock_client().unlock(held).await?.header()))
+    };
+    let (granted, released) = tokio::try_join!(async { anyhow::Ok(lock(waiter).await?) }, switch)?;
+    assert!(revision(granted.header()) >= released, "the lock had two holders");
+    Ok(())
+}
+
+#[test]
+fn users_are_copied_and_keep_to_their_grants() -> Outcome {
+    let (plinth, etcd, directory) = (Plinth::dev()?, Etcd::start(&[])?, tempfile::tempdir()?);
+    let users = ["user add root:secret", "user grant-role root root", "user add ann:secret"];
+    let roles = ["role add a", "role grant-permission a readwrite a/ --prefix"];
+    run(
+        &etcdctl(&etcd.url)?,
+        &[&users[..], &roles, &["user grant-role ann a", "auth enable"]].concat(),
+    )?;
+    let password = directory.path().join("password").display().to_string();
+    std::fs::write(&password, "secret")?;
+
+    let flags =
+        ["--from-etcd", &etcd.url, "--etcd-user", "root", "--etcd-password-file", &password];
+    let source = plinth.cli.with(&flags);
+    source.run(&["follow"])?;
+    let configuration = plinth.cli.run(&["config", "--json"])?;
+    assert!(configuration.contains(&password) && !configuration.contains("\"secret\""));
+
+    let anonymous = etcdctl(&plinth.url())?;
+    let (root, ann) =
+        (anonymous.with(&["--user=root:secret"]), anonymous.with(&["--user=ann:secret"]));
+    let granted = root.run(&["lease", "grant", "600"])?;
+    let lease = granted.split(' ').nth(1).context("no lease")?;
+    root.run(&["put", "b/1", "v", "--lease", lease])?;
+    ann.run(&["put", "a/1", "v"])?;
+
+    // etcd sees only root, so the gateway must refuse all of these.
+    anonymous.fails(&["get", "a/1"], "user name is empty")?;
+    let refused: [&[&str]; 7] = [
+        &["get", "b/1"],
+        &["del", "a/", "c"],
+        &["put", "a/2", "v", "--lease", lease],
+        &["lease", "revoke", lease],
+        &["lease", "timetolive", lease, "--keys"],
+        &["compact", "2"],
+        &["user", "grant-role", "ann", "root"],
+    ];
+    for command in refused {
+        ann.fails(command, "permission denied")?;
+    }
+    source.run(&["compare"])?;
+
+    root.run(&["user", "delete", "ann"])?;
+    eventually("ann is removed", || ann.fails(&["get", "a/1"], "authentication failed"))?;
+    eventually("the switch", || plinth.cli.run(&["promote"]))?;
+    assert_eq!(root.run(&["get", "a/1", "--print-value-only"])?, "v");
+    Ok(())
+}
+
+#[test]
+fn the_switch_is_refused_while_something_would_be_left_behind() -> Outcome {
+    let (plinth, mut etcd) = (Plinth::dev()?, Etcd::start(&[])?);
+    let (cli, direct) = (&plinth.cli, etcdctl(&etcd.url)?);
+    cli.run(&["follow", "--from-etcd", &etcd.url])?;
+    etcd.crash()?;
+
+    let (forwarded, long_key) = (etcdctl(&plinth.url())?, "k".repeat(10_001));
+    eventually("the call is forwarded", || forwarded.run(&["put", &long_key, "v"]))?;
+    eventually("the key is an obstacle", || cli.fails(&["promote", "--dry-run"], "10001 bytes"))?;
+    eventually("the call is counted", || {
+        (state(cli)?["refused_calls"] == 1).then_some(()).context("not yet")
+    })?;
+    forwarded.run(&["del", &long_key])?;
+
+    eventually("the direct writer is named", || {
+        direct.run(&["put", "straggler", "v"])?;
+        cli.fails(&["promote", "--dry-run"], "'straggler'")
+    })?;
+    cli.fails(&["promote"], "clients still write to etcd directly")?;
+
+    // A cluster that has stopped following must not pass for an empty etcd.
+    cli.run(&["follow", "--stop"])?;
+    cli.fails(&["get", "straggler"], "import")?;
+    direct.run(&["put", "straggler", "w"])?;
+
+    cli.run(&["follow", "--from-etcd", &etcd.url])?;
+    cli.run(&["promote"])?;
+    assert_eq!(cli.run(&["get", "straggler"])?, "w");
+    Ok(())
+}
