@@ -101,6 +101,26 @@ tests:
               summary: 10% of the requests for keys and transactions fail.
               description: See `plinth status` and the gateways' logs.
 
+  - name: commits with an unknown result are failures, and conflicts are not
+    interval: 15s
+    input_series:
+      - series: 'plinth_http_requests_total{service="gateway-1", route="/v1/keys", status="200"}'
+        values: 0+40x100
+      - series: 'plinth_http_requests_total{service="gateway-1", route="/v1/keys", status="409"}'
+        values: 0+50x100
+      - series: 'plinth_http_requests_total{service="gateway-1", route="/v1/keys", status="503"}'
+        values: 0+10x100
+      - series: 'plinth_http_unknown_commits_total{service="gateway-1", route="/v1/keys"}'
+        values: 0+20x100
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: PlinthRequestsFail
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: 30% of the requests for keys and transactions fail.
+              description: See `plinth status` and the gateways' logs.
+
   - name: certificates raise one alert per node, 30 days ahead and when refused
     interval: 1m
     input_series:

@@ -52,10 +52,13 @@ groups:
 
       - alert: PlinthRequestsFail
         # A standby refuses most requests by design, and those stay in the range after its promotion.
+        # A write with an idempotency key fails with 409, so it has a counter of its own.
         expr: |
           sum by (plinth_cluster) (
-            rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*", status=~"5.."}[5m])
-              unless on (plinth_cluster, instance) max_over_time(plinth_standby_behind_seconds[5m]) >= 0
+            (
+              rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*", status=~"5.."}[5m])
+                or rate(plinth_http_unknown_commits_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*"}[5m])
+            ) unless on (plinth_cluster, instance) max_over_time(plinth_standby_behind_seconds[5m]) >= 0
           ) / sum by (plinth_cluster) (rate(plinth_http_requests_total{service=~"gateway-.*", route=~"/v1/(keys|transactions).*|/v3/kv/.*"}[5m])) > 0.05
         for: 5m
         labels: {severity: page}

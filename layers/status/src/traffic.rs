@@ -224,6 +224,12 @@ impl Totals {
             }
         }
 
+        // A write with an idempotency key fails with the status of a conflict during an outage.
+        for series in metrics.series("http_unknown_commits_total").iter().filter(is_data) {
+            totals.conflicts = totals.conflicts.saturating_sub(series.count);
+            totals.errors += series.count;
+        }
+
         let transactions = metrics.series("gateway_transaction_write_seconds");
         for series in &transactions {
             totals.reads = totals.reads.saturating_sub(series.count);
@@ -300,6 +306,20 @@ mod tests {
             gateways: 1,
         };
         assert_eq!(sample, expected);
+    }
+
+    #[test]
+    fn a_commit_with_an_unknown_result_is_an_error_and_no_conflict() {
+        let metrics = Metrics::new(&"gateway-1@node-1".parse().unwrap()).unwrap();
+        let labels = ["method", "route", "status"];
+        let requests = metrics.counter_vec("http_requests_total", "-", &labels).unwrap();
+        let unknown = metrics.counter_vec("http_unknown_commits_total", "-", &labels[..2]).unwrap();
+        requests.with_label_values(&["PUT", "/v1/keys", "409"]).inc_by(8);
+        unknown.with_label_values(&["PUT", "/v1/keys"]).inc_by(5);
+        unknown.with_label_values(&["PATCH", "/v1/config"]).inc();
+
+        let totals = Totals::of(&metrics);
+        assert_eq!((totals.writes, totals.conflicts, totals.errors), (8, 3, 5));
     }
 
     #[test]

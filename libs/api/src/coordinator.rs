@@ -536,6 +536,9 @@ pub struct AcceptRequest {
     pub ballot: u64,
     /// The founding to accept.
     pub founding: Founding,
+    /// The span of the proposer's bootstrap, in whose trace the group's first recovery continues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
 }
 
 /// A coordinator's durable response to a proposed founding.

@@ -4,11 +4,13 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
+use plinth_api::ErrorCode;
 use plinth_telemetry::{
     Counter, CounterVec, Histogram, HistogramVec, LATENCY_SECONDS, MetricError, Metrics,
 };
 
 use crate::document::Statuses;
+use crate::failure::Failure;
 
 /// Where one operation's answers with status 200 are counted. To find a series by its labels costs more than to count.
 #[derive(Default)]
@@ -23,6 +25,7 @@ pub struct LongPoll;
 pub(crate) struct RequestMetrics {
     requests: CounterVec,
     seconds: HistogramVec,
+    unknown_commits: CounterVec,
     undocumented: CounterVec,
     statuses: Statuses,
 }
@@ -42,6 +45,11 @@ impl RequestMetrics {
                 "http_request_seconds",
                 "Time from a request's head to the head of its response, by route. Long polls are left out.",
                 &LATENCY_SECONDS,
+                &["method", "route"],
+            )?,
+            unknown_commits: metrics.counter_vec(
+                "http_unknown_commits_total",
+                "Responses with the code commit_unknown_result. They have the status 409, but are failures and not conflicts.",
                 &["method", "route"],
             )?,
             undocumented: metrics.counter_vec(
@@ -70,6 +78,20 @@ impl RequestMetrics {
         match successes.filter(|_| status == StatusCode::OK) {
             Some(successes) => count(successes.0.get_or_init(find)),
             None => count(&find()),
+        }
+    }
+
+    /// Counts a response if it is `commit_unknown_result`, which a write with an idempotency key gets during an outage.
+    pub(crate) fn count_unknown_commit(
+        &self,
+        method: &Method,
+        route: &str,
+        failure: Option<&Failure>,
+    ) {
+        if let Some(Failure(problem)) = failure
+            && problem.code == ErrorCode::CommitUnknownResult
+        {
+            self.unknown_commits.with_label_values(&[method_label(method), route]).inc();
         }
     }
 

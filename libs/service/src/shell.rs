@@ -11,6 +11,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::future::RouteFuture;
 use axum::routing::{MethodRouter, Router, any};
+use futures::future::Either;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::{BodyExt as _, Limited};
@@ -19,13 +20,13 @@ use plinth_api::{
     HEADER_SERVED_BY, HEADER_TRACE, Problem,
 };
 use plinth_telemetry::{Sampling, ServerCall};
-use plinth_types::{ClusterId, Incarnation};
+use plinth_types::{ClusterId, Incarnation, ServiceKind};
 use tokio::time::{Instant, timeout};
 use tower::Service as _;
 use tracing::{Instrument as _, Span};
 
 use crate::audit::{Asked, Audit};
-use crate::author::Author;
+use crate::author::{Author, HEADER_AUTHOR};
 use crate::budget::{Budget, Share};
 use crate::caller::{Access, Identity, StateIsOpen, identify};
 use crate::failure::{PROBLEM_JSON, code_of_status, document};
@@ -182,14 +183,16 @@ impl Shell {
             identity = admit(context, request.headers());
         }
         let (caller, user) = identity.as_ref().ok().cloned().unzip();
-        let span = if plinth_telemetry::is_traced(request.headers(), sampling, random) {
-            // Anyone can send refused requests, so they must not evict the traces of recoveries.
-            let is_admitted = |it| Access::Administrator.admit(it, self.options.state).is_ok();
-            let is_system = sampling == Sampling::Always && caller.is_some_and(is_admitted);
-            self.span(&method, request.headers(), name, id.as_str(), is_system)
-        } else {
-            Span::none()
-        };
+        let is_forwarded = caller.is_some_and(|caller| self.is_forwarded_change(&request, caller));
+        let span =
+            if !is_forwarded && plinth_telemetry::is_traced(request.headers(), sampling, random) {
+                // Anyone can send refused requests, so they must not evict the traces of recoveries.
+                let is_admitted = |it| Access::Administrator.admit(it, self.options.state).is_ok();
+                let is_system = sampling == Sampling::Always && caller.is_some_and(is_admitted);
+                self.span(&method, request.headers(), name, id.as_str(), is_system)
+            } else {
+                Span::none()
+            };
         let mut response = match (identity, operation) {
             (Err(failure), _) => failure.into_response(),
             (Ok(_), None) => unhandled(route, &method, request.uri().path()),
@@ -203,6 +206,7 @@ impl Shell {
         };
         self.audit.note(&asked, caller, user.flatten().as_ref(), response.status(), id.as_str());
         if response.status().is_client_error() || response.status().is_server_error() {
+            self.metrics.count_unknown_commit(&method, name, response.extensions().get());
             response = with_problem(context, response, &id, &span).await;
         }
         self.add_headers(&mut response, id, &span);
@@ -223,6 +227,19 @@ impl Shell {
         let successes = operation.filter(|it| it.method == method).map(|it| &it.successes);
         self.metrics.observe(&method, name, successes, response.status(), started.elapsed());
         response
+    }
+
+    /// Returns true for a traced change on its way through the coordinators to the director. These hops get no spans: each
+    /// would push the steps of the change two levels deeper in the trace.
+    fn is_forwarded_change(&self, request: &Request, caller: Caller) -> bool {
+        caller == Caller::Service
+            && matches!(
+                self.context.service().kind(),
+                ServiceKind::Coordinator | ServiceKind::Director
+            )
+            && !request.method().is_safe()
+            && request.headers().contains_key(HEADER_AUTHOR)
+            && request.headers().contains_key("traceparent")
     }
 
     /// Services bound what they send by themselves, and must not wait for users.
@@ -256,8 +273,15 @@ impl Shell {
         // Held until the answer: what a body was parsed into is as large as the body.
         let _share = info.share.clone();
         let id = info.id.0.clone();
+        let is_forwarded = self.is_forwarded_change(&request, info.caller);
+        let origin = is_forwarded.then(|| plinth_telemetry::extract(request.headers()));
         request.extensions_mut().insert(info);
-        let handling = REQUEST_ID.scope(id, next.run(request)).instrument(span.clone());
+
+        let handling = REQUEST_ID.scope(id, next.run(request));
+        let handling = match origin {
+            Some(origin) => Either::Left(plinth_telemetry::in_context(origin, handling)),
+            None => Either::Right(handling.instrument(span.clone())),
+        };
         match timeout(HANDLER_LIMIT, handling).await {
             Ok(response) => response,
             Err(_) => {

@@ -346,7 +346,12 @@ impl Transport {
         if let Some(epoch) = epoch.and_then(|text| text.parse().ok()) {
             plinth_telemetry::record_epoch(&span, epoch);
         }
-        plinth_telemetry::inject_from(&span, headers);
+        if span.is_none() {
+            // A forwarded change has no span here, but stays in its trace.
+            plinth_telemetry::inject(headers);
+        } else {
+            plinth_telemetry::inject_from(&span, headers);
+        }
         span
     }
 }

@@ -43,14 +43,14 @@ pub use metrics::{
 };
 pub use opentelemetry::Context;
 pub use propagation::{
-    current_trace_id, current_traceparent, extract, inject, inject_from, set_parent,
+    current_trace_id, current_traceparent, extract, in_context, inject, inject_from, set_parent,
     set_parent_from_traceparent, trace_id, traceparent,
 };
 pub use sampler::{CONFIG_CHANGE, QUIET_ROUTES, RECOVERY, Sampling, is_traced};
 pub use setup::{LogFormat, Options, Telemetry, build, init};
 pub use spans::{
-    ClientCall, ServerCall, backup_span, client_span, config_change_span, deferred_span,
-    record_cause, record_epoch, record_error, record_status, record_version, recovery_span,
-    server_span, step_span, tolerate_failures, untraced,
+    ClientCall, ServerCall, backup_span, bootstrap_span, client_span, config_change_span,
+    deferred_span, record_cause, record_epoch, record_error, record_status, record_version,
+    recovery_span, server_span, step_span, tolerate_failures, untraced,
 };
 pub use system_traces::{begin_system_trace, is_system_trace};

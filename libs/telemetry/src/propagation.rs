@@ -3,6 +3,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use opentelemetry::Context;
+use opentelemetry::context::FutureExt as _;
 use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator};
 use opentelemetry::trace::{SpanContext, TraceContextExt};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
@@ -70,6 +71,12 @@ fn inject_context(context: &Context, headers: &mut HeaderMap) {
 #[must_use]
 pub fn extract(headers: &HeaderMap) -> Context {
     extract_context(&HeaderExtractor(headers))
+}
+
+/// Runs `work` in a caller's [context](extract) without a span of its own. Its spans, and those of the services that it calls,
+/// appear directly below the caller's.
+pub fn in_context<F: Future>(context: Context, work: F) -> impl Future<Output = F::Output> {
+    work.with_context(context)
 }
 
 /// The SDK's propagator takes ids that are too short, which the standard forbids: what another

@@ -16,6 +16,9 @@ use crate::spans::{BACKUP, HTTP_ROUTE};
 /// begins with it and a dot, is always sampled.
 pub const RECOVERY: &str = "recovery";
 
+/// The name of the span that covers a coordinator's start. A root span of this name is always sampled.
+const BOOTSTRAP: &str = "bootstrap";
+
 /// The name of the span that covers a change of the configuration. A root span of this name is always sampled.
 pub const CONFIG_CHANGE: &str = "config_change";
 
@@ -36,7 +39,7 @@ pub const QUIET_ROUTES: [&str; 9] = [
 /// How a trace begins, as far as sampling cares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Root {
-    /// A recovery, a change of the configuration, or a backup job.
+    /// A bootstrap, a recovery, a change of the configuration, or a backup job.
     SystemTransaction,
     Request,
     Background,
@@ -44,7 +47,10 @@ enum Root {
 
 fn classify(name: &str, kind: &SpanKind, attributes: &[KeyValue]) -> Root {
     let below_recovery = name.strip_prefix(RECOVERY).is_some_and(|rest| rest.starts_with('.'));
-    if name == RECOVERY || name == CONFIG_CHANGE || below_recovery || name.starts_with(BACKUP) {
+    if [BOOTSTRAP, RECOVERY, CONFIG_CHANGE].contains(&name)
+        || below_recovery
+        || name.starts_with(BACKUP)
+    {
         return Root::SystemTransaction;
     }
     let route = attributes
@@ -161,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_system_transaction_is_always_sampled() {
-        for name in ["recovery", "recovery.lock_logs", CONFIG_CHANGE] {
+        for name in [BOOTSTRAP, "recovery", "recovery.lock_logs", CONFIG_CHANGE] {
             assert_eq!(
                 decide(None, name, SpanKind::Internal, None),
                 SamplingDecision::RecordAndSample

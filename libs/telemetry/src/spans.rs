@@ -108,8 +108,14 @@ pub fn server_span(call: ServerCall<'_>) -> Span {
     )
 }
 
-/// The root of a recovery's trace, which is always sampled. It has no parent, whatever span it is
-/// made in.
+/// The root of the always sampled trace of a coordinator's start.
+#[must_use]
+pub fn bootstrap_span(service: &str) -> Span {
+    system_root(info_span!(parent: None, "bootstrap", plinth.service = service))
+}
+
+/// The span of a recovery. It is the root of an always sampled trace, whatever span it is made in, unless
+/// [`crate::set_parent_from_traceparent`] attaches it to a bootstrap or to an attempt that failed.
 #[must_use]
 pub fn recovery_span(service: &str, epoch: u64) -> Span {
     system_root(info_span!(

@@ -13,6 +13,7 @@ use crate::config::ClusterFile;
 use crate::contacts::Contacts;
 use crate::meters::Meters;
 use crate::records::RecordError;
+use crate::traces::OutageTrace;
 
 /// The settings and handles that are fixed when the process starts.
 pub(crate) struct Env {
@@ -24,6 +25,7 @@ pub(crate) struct Env {
     pub(crate) first_failure_timeout: Duration,
     pub(crate) meters: Meters,
     pub(crate) contacts: Contacts,
+    pub(crate) outage_trace: OutageTrace,
     pub(crate) started_at: Instant,
     /// The first fatal error.
     broken: watch::Sender<Option<String>>,
@@ -43,6 +45,7 @@ impl Env {
             cluster,
             foreman,
             first_failure_timeout,
+            outage_trace: OutageTrace::default(),
             started_at: Instant::now(),
             broken: watch::Sender::new(None),
         }

@@ -38,7 +38,7 @@
 //! | `registry`; `faults` | `Registry`: the nodes' reports; deliberate bugs |
 //! | `consensus` | `Consensus`: the running Raft instance |
 //! | `startup`, `env`, `raft` | `Startup`: the bootstrap's decision; the process's settings; openraft's storage, network and timers |
-//! | `state`, `records`, `contacts`, `meters`, `config` | the replicated state machine, the records' encoding, the peers' addresses, metrics and limits |
+//! | `state`, `records`, `contacts`, `meters`, `traces`, `config` | the replicated state machine, the records' encoding, the peers' addresses, metrics, traces and limits |
 //!
 //! # Invariants
 //!
@@ -70,6 +70,7 @@ mod records;
 mod registry;
 mod startup;
 mod state;
+mod traces;
 
 use std::sync::Arc;
 

@@ -43,6 +43,7 @@ use crate::founding::bootstrap::describe_missing;
 use crate::founding::{BallotOutcome, Quorum, hold_ballot, inputs, new_founding, plan_ballot};
 use crate::node::Node;
 use crate::state::{ClusterState, Command};
+use crate::traces::BootstrapTrace;
 
 /// How often a ballot is held before somebody else must be in its way.
 const BALLOTS: usize = 3;
@@ -170,7 +171,8 @@ async fn draw_up(node: &Arc<Node>, without: Option<&str>) -> Result<(RecoveryPla
     }
 
     let unconfirmed = leadership.and_then(Result::err);
-    let inputs = inputs::gather(&node.founder, node.env.started_at).await?;
+    let inputs =
+        inputs::gather(&node.founder, node.env.started_at, &BootstrapTrace::default()).await?;
     let refusal = match abandonment(&inputs) {
         Ok(abandonment) => return Ok(without_leader::to_abandon(abandonment)),
         Err(refusal) => refusal,
@@ -316,7 +318,7 @@ async fn found(node: &Arc<Node>, option: RecoveryOption, action: &str) -> Result
     let plan = plan_ballot(&node.env, [&members, &former], Quorum::All, renounce, founding);
     let mut heard = 0;
     for _ in 0..BALLOTS {
-        match hold_ballot(&node.founder, &plan, heard).await {
+        match hold_ballot(&node.founder, &plan, heard, None).await {
             BallotOutcome::Chosen => return Ok(()),
             BallotOutcome::Founded => {
                 let detail = "a group was founded meanwhile: see /v1/status";

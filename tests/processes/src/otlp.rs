@@ -95,7 +95,8 @@ impl Trace {
 
     /// Checks that each step from one service to another is a client's span above a server's. A
     /// storage applies what it has pulled from a log, later than the commit is answered: nobody
-    /// calls, so nobody serves. The director's phases are directly below the coordinator's `recovery`.
+    /// calls, so nobody serves. The director's phases are directly below the coordinator's `recovery`, which may be
+    /// below another coordinator's `bootstrap`. A forwarded change is directly below the gateway's call.
     ///
     /// # Errors
     /// The span that no call leads to.
@@ -109,6 +110,12 @@ impl Trace {
                 SpanKind::Consumer => ensure!(span.name == "apply", "{span:?}"),
                 SpanKind::Internal if parent.name == "recovery" => {
                     ensure!(span.is_at("director"), "{span:?}");
+                }
+                SpanKind::Internal if span.name == "recovery" => {
+                    ensure!(parent.name == "bootstrap", "{span:?} below {parent:?}");
+                }
+                SpanKind::Internal if span.name == "config_change" => {
+                    ensure!(parent.kind == SpanKind::Client, "{span:?} below {parent:?}");
                 }
                 SpanKind::Server => ensure!(
                     parent.kind == SpanKind::Client && parent.name == span.name,
@@ -172,6 +179,14 @@ impl Trace {
             current = parent;
         }
         false
+    }
+
+    /// The number of levels of its tree.
+    #[must_use]
+    pub fn depth(&self) -> usize {
+        let depth =
+            |span: &Span| self.spans().filter(|above| self.is_below(span, above)).count() + 1;
+        self.spans().map(depth).max().unwrap_or_default()
     }
 
     /// The spans somewhere below another.
@@ -239,7 +254,7 @@ impl Receiver {
         Trace::of(id, self.spans()?)
     }
 
-    /// The trace of an epoch's recovery, once its root has arrived.
+    /// The span of an epoch's recovery and the spans below it, once it has arrived. Other attempts in its trace are left out.
     ///
     /// # Errors
     /// It has not, or there are several.
@@ -251,7 +266,15 @@ impl Receiver {
         });
         ensure!(roots.len() <= 1, "several recoveries of epoch {epoch}: {roots:?}");
         let root = roots.pop().with_context(|| format!("no recovery of epoch {epoch}"))?;
-        let trace = self.trace(&root.trace)?;
+
+        // A span whose parent is missing stays, so that the caller can notice it.
+        let all = self.trace(&root.trace)?;
+        let is_own = |span: &Span| {
+            let mut path = std::iter::successors(Some(span), |span| all.parent(span));
+            let owner = path.find(|span| ["recovery", "bootstrap"].contains(&span.name.as_str()));
+            owner.is_none_or(|owner| owner.id == root.id)
+        };
+        let trace = Trace::of(&root.trace, all.spans().filter(|span| is_own(span)).cloned())?;
         Ok((root, trace))
     }
 }

@@ -9,7 +9,7 @@ use plinth_api::foreman::NodeReport;
 use plinth_api::node_faults::is_gone;
 use plinth_api::{Nothing, Target};
 use plinth_service::MonitorEnd;
-use plinth_telemetry::{record_cause, record_error, recovery_span, traceparent};
+use plinth_telemetry::{record_cause, record_error, step_span, traceparent};
 use plinth_types::{Epoch, Pid, ServiceRef};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -92,7 +92,9 @@ impl<'a> AppointedDirector<'a> {
         }
 
         // The director is still a standby.
-        let span = recovery_span(&self.ctx.env.context.service().to_string(), appointed.epoch.0);
+        let service = self.ctx.env.context.service().to_string();
+        let span =
+            self.ctx.env.outage_trace.begin_recovery(&service, appointed.epoch, state.ready_epoch);
         record_cause(&span, &appointed.cause);
         let age = self.ctx.group.since.elapsed().as_millis();
         let appointment = Appointment {
@@ -237,10 +239,29 @@ impl<'a> AppointedDirector<'a> {
         };
 
         if let Some(span) = &span {
-            record_error(span, &ending.cause);
-            span.in_scope(|| tracing::info!(%epoch, "the recovery has failed"));
+            self.trace_failure(span, &ending);
         }
         Some(ending)
+    }
+
+    /// Marks a recovery as failed, and shows the end of its director as a step.
+    fn trace_failure(&self, recovery: &Span, ending: &Ending) {
+        let name = match ending.kind {
+            EndingKind::Reported(_) | EndingKind::Blameless => "director_exited",
+            EndingKind::Lost(_) => "director_lost",
+            EndingKind::Requested { .. } | EndingKind::Voided | EndingKind::Excluded => {
+                "director_replaced"
+            }
+        };
+
+        record_error(recovery, &ending.cause);
+        recovery.in_scope(|| {
+            let step = step_span(name, &self.ctx.env.context.service().to_string());
+            record_error(&step, &ending.cause);
+            step.in_scope(
+                || tracing::info!(epoch = %self.appointed.epoch, "the recovery has failed"),
+            );
+        });
     }
 
     /// Excludes the node of a director that is alive but has this `defect`, and returns the ending of its epoch.

@@ -13,8 +13,10 @@ use plinth_system_config::BootstrapSource;
 use plinth_system_config::bootstrap::{
     Decision, Floor, Inputs, Known, Missing, Obstacle, Outcome, RaftState, decide, recovery_option,
 };
+use plinth_telemetry::{record_cause, record_error, tolerate_failures};
 use plinth_types::{Epoch, GroupId, ServiceRef, Version};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::Instrument as _;
 
 use super::founder::Founder;
 use super::inputs;
@@ -25,6 +27,7 @@ use crate::env::Env;
 use crate::faults;
 use crate::startup::{StartupPhase, deciding};
 use crate::state::Command;
+use crate::traces::BootstrapTrace;
 
 /// The time that a new founding waits for silent coordinators before it continues with a majority.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,6 +47,7 @@ pub(crate) async fn run(founder: Arc<Founder>, cold_start_wait: Duration) {
             rejected: vec![],
             joining: None,
             has_waited: false,
+            trace: BootstrapTrace::begin(founder.env().context.service()),
         };
         while !founder.startup().is_decided() {
             rounds.run_round().await;
@@ -52,6 +56,7 @@ pub(crate) async fn run(founder: Arc<Founder>, cold_start_wait: Duration) {
             }
             drop(timeout(BOOTSTRAP_ROUND, phase.wait_for(is_decided)).await);
         }
+        rounds.trace.end();
 
         // This cannot fail, because the founder keeps the sender alive.
         drop(phase.wait_for(|phase| !is_decided(phase)).await);
@@ -74,6 +79,7 @@ struct Rounds<'a> {
     joining: Option<(GroupId, Bootstrap)>,
     /// True if the previous round waited for this coordinator's turn to propose.
     has_waited: bool,
+    trace: BootstrapTrace,
 }
 
 impl Rounds<'_> {
@@ -81,7 +87,7 @@ impl Rounds<'_> {
         let (founder, env) = (self.founder, self.founder.env());
         let has_waited = std::mem::take(&mut self.has_waited);
 
-        let inputs = match inputs::gather(founder, self.since).await {
+        let inputs = match inputs::gather(founder, self.since, &self.trace).await {
             Ok(inputs) => inputs,
             Err(failure) => return self.waiting_for(&failure.0.detail, &[]),
         };
@@ -311,9 +317,15 @@ impl Rounds<'_> {
             return;
         }
 
-        if let BallotOutcome::Failed { highest } =
-            hold_ballot(self.founder, &plan, self.highest_ballot).await
-        {
+        // A cold start has read nothing, so its recovery has a trace of its own.
+        let traceparent = plan.founding.recorded.as_ref().and(self.trace.traceparent());
+        let span = self.trace.begin_ballot();
+        record_cause(&span, &describe_origin(&plan.founding));
+        let ballot = hold_ballot(self.founder, &plan, self.highest_ballot, traceparent);
+        let outcome = async { tolerate_failures(ballot).await }.instrument(span.clone()).await;
+
+        if let BallotOutcome::Failed { highest } = outcome {
+            record_error(&span, &"too few coordinators took part in the ballot");
             self.highest_ballot = self.highest_ballot.max(highest);
             let jitter = self.founder.env().context.runtime().random_u64() % 100;
             sleep(Duration::from_millis(jitter)).await;
@@ -323,6 +335,19 @@ impl Rounds<'_> {
     fn waiting_for(&self, what: &str, rejected: &[String]) {
         self.founder.startup().report_waiting(&Blocker::new(what), rejected);
     }
+}
+
+/// Explains to the reader of a trace why a group is founded, and with which configuration.
+fn describe_origin(founding: &Founding) -> String {
+    let Some(recorded) = &founding.recorded else { return "cold start".to_owned() };
+    let origin = match &founding.storage {
+        Some(storage) => storage.to_string(),
+        None => founding.source.clone(),
+    };
+    format!(
+        "the coordinators' group is lost; the newest configuration, number {} of epoch {}, came from {origin}",
+        recorded.config.config_version.0, recorded.config.epoch
+    )
 }
 
 fn cold_source(env: &Env) -> BootstrapSource {

@@ -231,6 +231,10 @@ impl Founder {
             let mut identity = this.identity.lock().await;
             let mut record = identity.participation().clone();
             let is_accepted = record.acceptor.accept(request.ballot, request.founding);
+            if is_accepted {
+                // The message that the founding was chosen may not arrive.
+                this.env.outage_trace.record_founding(request.traceparent);
+            }
             identity.set(record).await.map_err(|error| this.env.disk_failure(&error))?;
             Ok(is_accepted)
         };
@@ -244,7 +248,7 @@ impl Founder {
     pub(crate) async fn choose(self: &Arc<Self>, request: AcceptRequest) -> Result<bool, Failure> {
         let this = Arc::clone(self);
         let work = async move {
-            let AcceptRequest { ballot, founding } = request;
+            let AcceptRequest { ballot, founding, traceparent } = request;
             let mut identity = this.identity.lock().await;
 
             // A coordinator that the founding does not name under its current Raft id has to join instead.
@@ -260,6 +264,7 @@ impl Founder {
 
             // A repeated message must not erase the log of the running group.
             if was_active.is_none() {
+                this.env.outage_trace.record_founding(traceparent);
                 record.founding = Some(founding);
                 record.is_joining = false;
                 this.enter_founded_group(&mut identity, record).await?;

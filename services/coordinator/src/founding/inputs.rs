@@ -14,19 +14,26 @@ use plinth_system_config::bootstrap::{
     ForemanReport, Held, Inputs, Kept, Known, Manifest, RaftReport, RaftState, WorkerReport,
 };
 use plinth_system_config::{Recorded, ShardMap, recorded_from_rows, shards_from_rows};
+use plinth_telemetry::{record_error, tolerate_failures};
 use plinth_types::{ClusterId, Epoch, NodeId, ServiceKind, ServiceRef, StoreId, Version};
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 use super::founder::Founder;
 use crate::config::{ASK_LIMIT, FOREMAN_PATIENCE};
 use crate::env::Env;
 use crate::faults;
+use crate::traces::BootstrapTrace;
 
 /// Asks the coordinators, foremen, storages and logs. `since` is the start of the wait for slow foremen.
 ///
 /// # Errors
 /// This coordinator's store cannot be read.
-pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, Failure> {
+pub(crate) async fn gather(
+    founder: &Founder,
+    since: Instant,
+    trace: &BootstrapTrace,
+) -> Result<Inputs, Failure> {
     let env = founder.env();
     let own = founder.report().await?;
     let me = env.context.service().clone();
@@ -51,7 +58,7 @@ pub(crate) async fn gather(founder: &Founder, since: Instant) -> Result<Inputs, 
     }
     add_durable(&mut durable, &me.node, &own_workers);
     let responses = join_all(durable.iter().map(|(store, (service, target))| async {
-        Some((*store, ask_worker(&env.context, service, target.as_ref()?).await))
+        Some((*store, ask_worker(&env.context, service, target.as_ref()?, trace).await))
     }));
     let responses: BTreeMap<StoreId, WorkerResponse> =
         responses.await.into_iter().flatten().collect();
@@ -250,7 +257,12 @@ struct WorkerResponse {
     held: Option<Held>,
 }
 
-async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) -> WorkerResponse {
+async fn ask_worker(
+    context: &Context,
+    service: &ServiceRef,
+    target: &Target,
+    trace: &BootstrapTrace,
+) -> WorkerResponse {
     let peers = context.peers();
     let nothing = Nothing {};
     let kept = async {
@@ -273,29 +285,52 @@ async fn ask_worker(context: &Context, service: &ServiceRef, target: &Target) ->
     }
 
     // A storage may have a second copy, in the rows of the system shard.
-    let query = storage::ShardConfigQuery::default();
-    let shard = async {
-        let shard = peers.call(target, &storage::SHARD_CONFIG, &query, None, ASK_LIMIT).await;
-        let rows = |shard: &storage::ShardConfig| {
-            let rows = shard.shards.iter();
-            shards_from_rows(rows.map(|row| (row.key.as_bytes(), &row.value.0))).ok()
-        };
-        let shards = shard.as_ref().ok().and_then(|shard| {
-            Some((shard.version, rows(shard).filter(|shards| !shards.0.is_empty())?))
-        });
-        let kept = known(shard.map(|shard| {
-            let config = shard.config?;
-            let rows = shard.shards.iter().map(|row| (row.key.as_bytes(), &row.value.0));
-            Some(recorded_from_rows(&config.0, rows).map_err(|error| error.to_string()))
-        }));
-        (kept, shards)
-    };
+    let shard = read_system_shard(context, service, target, trace);
     let status = async { peers.call(target, &storage::STATUS, &nothing, None, ASK_LIMIT).await };
     let (kept, ((shard, shards), status)) = join(kept, join(shard, status)).await;
 
     let held = status.ok().map(|status| held_by_storage(&status, shards));
     let (kept, spoiled) = newer(kept, shard);
     WorkerResponse { kept, spoiled, held }
+}
+
+/// Reads and decodes a storage's rows of `\xff/system`. Returns the configuration, and the shards with their version, which may be
+/// readable even if the configuration is not.
+async fn read_system_shard(
+    context: &Context,
+    service: &ServiceRef,
+    target: &Target,
+    trace: &BootstrapTrace,
+) -> (Known<Kept>, Option<(Version, ShardMap)>) {
+    let span = trace.begin_read(service);
+    let query = storage::ShardConfigQuery::default();
+    let read = async {
+        let peers = context.peers();
+        let call =
+            async { peers.call(target, &storage::SHARD_CONFIG, &query, None, ASK_LIMIT).await };
+        tolerate_failures(call).await
+    };
+    let shard = match read.instrument(span.clone()).await {
+        Ok(shard) => shard,
+        Err(error) => return (known(Err(error)), None),
+    };
+    trace.record_response(service);
+
+    let rows = || shard.shards.iter().map(|row| (row.key.as_bytes(), &row.value.0));
+    let shards = shards_from_rows(rows()).ok().filter(|shards| !shards.0.is_empty());
+    let recorded = shard.config.as_ref().map(|config| {
+        let decoding = trace.step(&span, "decode_configuration");
+        let decoded = decoding.in_scope(|| recorded_from_rows(&config.0, rows()));
+        decoded.map_err(|error| {
+            // The error may quote the configuration, and a trace store has no access control.
+            record_error(
+                &decoding,
+                &"the configuration is unreadable; see `rejected` in /v1/status",
+            );
+            error.to_string()
+        })
+    });
+    (known(Ok(recorded)), shards.map(|shards| (shard.version, shards)))
 }
 
 fn held_by_storage(status: &storage::Status, shards: Option<(Version, ShardMap)>) -> Held {

@@ -90,11 +90,12 @@ pub(crate) fn source_name(source: BootstrapSource) -> &'static str {
     }
 }
 
-/// Holds one ballot, with a number above `heard`.
+/// Holds one ballot, with a number above `heard`. The new group's first recovery is traced below `traceparent`.
 pub(crate) async fn hold_ballot(
     founder: &Arc<Founder>,
     plan: &BallotPlan,
     heard: u64,
+    traceparent: Option<String>,
 ) -> BallotOutcome {
     // Promise: ask every participant, including this coordinator.
     let ballot = next_ballot(heard, founder.env().context.runtime().random_u64());
@@ -124,7 +125,7 @@ pub(crate) async fn hold_ballot(
     recipients.retain(|service, _| promises.contains_key(service) || !asked.contains_key(service));
 
     // Accept: the founding is chosen once a quorum has it on disk.
-    let request = AcceptRequest { ballot, founding: *founding };
+    let request = AcceptRequest { ballot, founding: *founding, traceparent };
     let accepted = send_founding(founder, &recipients, &request, false).await;
     if !plan.has_quorum(|service| accepted.contains(service)) {
         return BallotOutcome::Failed { highest: ballot };

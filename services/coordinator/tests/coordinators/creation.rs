@@ -36,7 +36,7 @@ async fn accepted(
         address: world.address(on).to_owned(),
     };
     let founding = Founding { members: (1..=3).map(member).collect(), ..founding };
-    let request = AcceptRequest { ballot: BALLOT, founding };
+    let request = AcceptRequest { ballot: BALLOT, founding, traceparent: None };
     for on in by {
         assert!(world.ask(*on, &ACCEPT, &request).await.unwrap().accepted);
     }

@@ -133,7 +133,9 @@ async fn commit(
     let ready = Some(&before.recorded);
     let deadline = Instant::now() + timeout;
     let span = step_span("system_transaction", &ctx.service.service().to_string());
-    persist(ctx, &plan, &account.last_recovery, ready, &events, deadline).instrument(span).await?;
+    let persisting = persist(ctx, &plan, &account.last_recovery, ready, &events, deadline);
+    persisting.instrument(span.clone()).await.inspect_err(|fatal| record_error(&span, fatal))?;
+    drop(span);
 
     let config_version = plan.recorded.config.config_version;
     let changes = &mut account.recovery.changes;

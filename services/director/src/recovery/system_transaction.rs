@@ -171,7 +171,7 @@ fn absent_majority(
 
         blamed.push(&service.node);
         if is_running {
-            absent.push(format!("{service} (it runs; check its disk for free space)"));
+            absent.push(format!("{service} (it hangs, or its disk is full)"));
         } else {
             absent.push(service.to_string());
         }

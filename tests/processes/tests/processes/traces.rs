@@ -1,6 +1,8 @@
 //! Traces, as a receiver outside of the cluster gets them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -10,11 +12,14 @@ use plinth_api::coordinator::ProcessRow;
 use plinth_system_config::RecoveryPhase;
 use plinth_test_processes::cluster::reference;
 use plinth_test_processes::otlp::{Receiver, Span, Trace};
-use plinth_test_processes::{Cluster, eventually, signal};
+use plinth_test_processes::{Cluster, eventually, executable, signal};
 use rustix::process::Signal;
 
 use crate::Outcome;
 use crate::majority::require_all_logs;
+
+/// The levels that the Jaeger UI can indent at 1,440 pixels, and still show each name.
+const MAX_DEPTH: usize = 10;
 
 /// What all spans of a trace must be like, whatever it is about.
 fn check_spans(trace: &Trace, processes: &[ProcessRow]) -> Outcome {
@@ -42,7 +47,8 @@ fn is_whole(trace: &Trace, root: &Span, lost: Option<&str>) -> Outcome {
             && span.attribute("http.response.status_code").is_some()
         {
             let is_served = |other: &Span| {
-                other.kind == SpanKind::Server && other.parent.as_deref() == Some(&span.id)
+                let is_callee = other.kind == SpanKind::Server || other.name == "config_change";
+                is_callee && other.parent.as_deref() == Some(&span.id)
             };
             ensure!(trace.spans().any(is_served), "nobody served: {span:?}");
         }
@@ -195,6 +201,83 @@ fn a_recovery_after_a_killed_process_shows_no_errors() -> Outcome {
     cluster.stop()
 }
 
+/// Starts a cluster that exports to `receiver`, and runs a drill. Returns the id of the trace to which the drill links.
+fn drill(receiver: &Receiver, directory: &Path, name: &str) -> anyhow::Result<(Cluster, String)> {
+    let flags = ["--otlp", receiver.url(), "--trace-ui", "http://ui.example"];
+    let cluster = Cluster::start_with(directory, &flags)?;
+    let output =
+        Command::new(executable()?).args(["drill", name, "--data-dir"]).arg(directory).output()?;
+    ensure!(output.status.success(), "{output:?}");
+
+    let printed = String::from_utf8(output.stdout)?;
+    let (_, link) = printed.split_once("http://ui.example/trace/").context(printed.clone())?;
+    let id = link.get(..32).context("a short trace id")?;
+    Ok((cluster, id.to_owned()))
+}
+
+#[test]
+fn one_trace_leads_from_empty_coordinators_to_the_first_commit() -> Outcome {
+    let receiver = Receiver::start()?;
+    let directory = tempfile::tempdir()?;
+    let (cluster, id) = drill(&receiver, directory.path(), "wipe")?;
+    let epoch = cluster.epoch()?;
+
+    eventually("the trace of the bootstrap", || {
+        let trace = receiver.trace(&id)?;
+        let root = trace.root()?;
+        ensure!(root.name == "bootstrap" && root.is_at("coordinator"), "{root:?}");
+        ensure!(trace.depth() <= MAX_DEPTH, "{} levels", trace.depth());
+        trace.check_calls()?;
+
+        let children = trace.spans().filter(|span| span.parent.as_ref() == Some(&root.id));
+        let steps: BTreeSet<&str> = children.map(|span| span.name.as_str()).collect();
+        let expected = ["find_storages", "read_stored_configuration", "found_group", "recovery"];
+        ensure!(steps == BTreeSet::from(expected), "{steps:?}");
+
+        // A majority of the config team is read, and each storage only until it responds.
+        let reads = trace.named("read_stored_configuration").flat_map(|read| trace.below(read));
+        let storages = instances(reads.filter(|span| span.is_at("storage")));
+        let decoded = trace.named("decode_configuration").count();
+        ensure!(storages.len() >= 2 && decoded == storages.len(), "{decoded} of {storages:?}");
+        let mut causes =
+            trace.named("found_group").filter_map(|span| span.attribute("plinth.cause"));
+        ensure!(causes.any(|cause| cause.contains("came from storage-")), "no storage is named");
+
+        let (recovery, phases) = receiver.recovery(epoch)?;
+        ensure!(recovery.trace == id, "{recovery:?}");
+        check_phases(&phases, &recovery)?;
+        check_commit(&phases, phases.the("system_transaction")?, epoch, true)
+    })?;
+    cluster.stop()
+}
+
+#[test]
+fn one_trace_shows_a_failed_system_transaction_and_the_next_director() -> Outcome {
+    let receiver = Receiver::start()?;
+    let directory = tempfile::tempdir()?;
+    let (cluster, id) = drill(&receiver, directory.path(), "system-transaction")?;
+    let epoch = cluster.epoch()?;
+
+    eventually("the trace of both attempts", || {
+        let trace = receiver.trace(&id)?;
+        let blames_proxy =
+            |span: &Span| span.error.as_ref().is_some_and(|why| why.contains("commit-proxy"));
+        ensure!(trace.named("system_transaction").any(blames_proxy), "no transaction has failed");
+        ensure!(trace.named("director_exited").any(blames_proxy), "no director has exited");
+
+        let (recovery, phases) = receiver.recovery(epoch)?;
+        ensure!(recovery.trace == id && recovery.parent.is_some(), "{recovery:?}");
+        check_phases(&phases, &recovery)
+    })?;
+
+    // The outage is over, so the next recovery has a trace of its own.
+    cluster.begin_recovery("another outage")?;
+    let next = cluster.ready_above(epoch)?;
+    let (recovery, _) = eventually("the next recovery", || receiver.recovery(next))?;
+    ensure!(recovery.trace != id, "{recovery:?}");
+    cluster.stop()
+}
+
 /// A caller that samples decides for the whole commit, and its trace goes on in the cluster.
 #[test]
 fn a_users_commit_is_traced_through_the_pipeline() -> Outcome {
@@ -281,12 +364,18 @@ fn a_change_of_the_configuration_is_one_trace_through_the_pipeline() -> Outcome 
         let root = trace.root()?;
         ensure!(root.is_at("gateway"), "{root:?}");
         is_whole(&trace, root, None)?;
+        ensure!(trace.depth() <= MAX_DEPTH, "{} levels", trace.depth());
+        ensure!(
+            trace.named("PATCH /v1/config").all(|span| span.is_at("gateway")),
+            "forwarding is traced"
+        );
         check_spans(&trace, &cluster.ready.processes)?;
         check_commit(&trace, trace.the("system_transaction")?, epoch, false)
     })?;
     let spans = receiver.spans()?;
     let roots = spans.iter().filter(|span| span.parent.is_none());
-    let expected = ["recovery", "recovery.fully_recovered", "config_change", "PATCH /v1/config"];
+    let expected =
+        ["bootstrap", "recovery", "recovery.fully_recovered", "config_change", "PATCH /v1/config"];
     let others: Vec<&Span> = roots.filter(|span| !expected.contains(&&*span.name)).collect();
     ensure!(others.is_empty(), "heartbeats began traces: {others:#?}");
 

@@ -74,7 +74,7 @@ async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
         storage: None,
         events: Vec::new(),
     };
-    let request = AcceptRequest { ballot: 1, founding: founding.clone() };
+    let request = AcceptRequest { ballot: 1, founding: founding.clone(), traceparent: None };
     assert!(node.founder.accept(request).await.is_ok_and(|accepted| accepted));
     let plan = BallotPlan {
         members: [me, peer].map(|member| (member.service, member.address)).into(),
@@ -85,7 +85,7 @@ async fn a_ballot_that_meets_the_group_of_the_accepted_founding_takes_it_up() {
         founding: Founding { group: GroupId(4), ..founding },
     };
     let ballot = tokio::select! {
-        ballot = hold_ballot(&node.founder, &plan, 1) => ballot,
+        ballot = hold_ballot(&node.founder, &plan, 1, None) => ballot,
         () = serving => panic!("it serves for ever"),
     };
     assert_eq!(ballot, BallotOutcome::Founded);
@@ -110,7 +110,7 @@ async fn a_coordinator_that_misses_the_promise_is_not_asked_again() {
         founding: new_founding(&node.env, BootstrapSource::Default, floor),
     };
     let ballot = tokio::select! {
-        ballot = hold_ballot(&node.founder, &plan, 1) => ballot,
+        ballot = hold_ballot(&node.founder, &plan, 1, None) => ballot,
         _ = futures::future::join(first, second) => panic!("they serve for ever"),
     };
     assert!(matches!(ballot, BallotOutcome::Failed { .. }), "{ballot:?}");
