@@ -198,6 +198,16 @@ impl<'a> Transaction<'a> {
         Ok(self.unchecked.get_row_range(range, options).await?)
     }
 
+    /// Counts the keys of a range, without the transaction's own writes. The commit conflicts with
+    /// changes to them.
+    pub async fn count(&self, range: &KeyRange) -> Result<u64, BodyError> {
+        self.scoped.authorize_read(range)?;
+        if range.is_empty() {
+            return Ok(0);
+        }
+        Ok(self.unchecked.count(range, Isolation::Serializable).await?)
+    }
+
     /// Checks that atomic operations would take effect. The verdict is that of a commit, and needs
     /// the same grants.
     pub async fn check_effects(&self, further: &[Mutation]) -> Result<(), BodyError> {
@@ -298,6 +308,16 @@ impl Transaction<'_> {
         value: &Value,
     ) -> Result<(), ClientError> {
         self.unchecked.set_versionstamped_key(key, offset, value)
+    }
+
+    /// The same with the versionstamp as text, which needs `Feature::TextStamps`.
+    pub fn set_versionstamped_text_key(
+        &self,
+        key: &Key,
+        offset: usize,
+        value: &Value,
+    ) -> Result<(), ClientError> {
+        self.unchecked.set_versionstamped_text_key(key, offset, value)
     }
 
     /// Sets a value that gets the commit's versionstamp at `offset`.

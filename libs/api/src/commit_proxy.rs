@@ -156,6 +156,38 @@ pub enum StampPart {
     Key,
     /// The mutation's value.
     Value,
+    /// Its key, which gets the versionstamp as 20 hexadecimal digits.
+    TextKey,
+}
+
+impl StampPart {
+    /// Returns true if the versionstamp is part of the key.
+    #[must_use]
+    pub const fn is_key(self) -> bool {
+        matches!(self, StampPart::Key | StampPart::TextKey)
+    }
+
+    /// Returns the number of bytes that the versionstamp replaces.
+    #[must_use]
+    pub const fn width(self) -> usize {
+        match self {
+            StampPart::Key | StampPart::Value => Versionstamp::LENGTH,
+            StampPart::TextKey => 2 * Versionstamp::LENGTH,
+        }
+    }
+
+    /// Returns `bytes` with the versionstamp written over them from `offset` on.
+    #[must_use]
+    pub fn fill(self, bytes: &[u8], offset: usize, stamp: Versionstamp) -> Vec<u8> {
+        let mut filled = bytes.to_vec();
+        if let Some(place) = filled.get_mut(offset..offset.saturating_add(self.width())) {
+            match self {
+                StampPart::Key | StampPart::Value => place.copy_from_slice(&stamp.to_bytes()),
+                StampPart::TextKey => place.copy_from_slice(stamp.to_string().as_bytes()),
+            }
+        }
+        filled
+    }
 }
 
 /// The result of a successful commit.

@@ -7,6 +7,8 @@ use plinth_system_config::Unsupported;
 use plinth_types::{Epoch, Key};
 use serde::{Deserialize, Serialize};
 
+use crate::gateway::{FailedCheck, ReadResult};
+
 /// The fact that names the latest epoch, where a request's is over.
 const LATEST_EPOCH: &str = "latest_epoch";
 /// The fact in which a storage names the key that it cannot read, as JSON.
@@ -206,6 +208,12 @@ pub struct Problem {
     /// Details that depend on the code, such as a limit and the actual size.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub facts: BTreeMap<String, String>,
+    /// For `check_failed` from a transaction, the check and the state of its key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<Box<FailedCheck>>,
+    /// For `check_failed` from a transaction, the results of its reads, at the version of the check.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reads: Vec<ReadResult>,
 }
 
 /// A problem within something that also travels in binary: there it is JSON, as its fields may be left out.
@@ -263,6 +271,8 @@ impl Problem {
             request_id: None,
             trace_id: None,
             facts: BTreeMap::new(),
+            check: None,
+            reads: Vec::new(),
         }
     }
 

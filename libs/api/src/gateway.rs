@@ -1,6 +1,7 @@
 //! The gateway: the public API.
 
 mod operand;
+mod ranges;
 mod reads;
 
 use std::cmp::Ordering;
@@ -10,15 +11,17 @@ use plinth_types::{AtomicOp, Epoch, Key, KeyRange, Value, ValueBytes, Version, V
 use serde::{Deserialize, Serialize};
 
 pub use self::operand::Operand;
+pub use self::ranges::{RangeClearing, within_prefix};
 pub use self::reads::{
-    Item, KeyAnswer, KeyCount, KeyFields, KeyPage, ListedKey, Page, RangeChanges, ReadResult,
-    WatchEvent, WatchedChange,
+    FailedCheck, Item, KeyAnswer, KeyCount, KeyFields, KeyPage, ListedKey, MutationResult, Page,
+    RangeChanges, ReadResult, WatchEvent, WatchedChange,
 };
 use crate::Nothing;
+use crate::commit_proxy::StampPart;
 use crate::leases::{KeyLease, LeaseId, Ttl, TtlInput};
 
 /// The result of a committed write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Written {
     /// The commit version.
     pub version: Version,
@@ -27,6 +30,9 @@ pub struct Written {
     /// The lease attached to the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
+    /// The effect of the write, with `returning=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<MutationResult>,
 }
 
 /// The result of a dry run of a deletion.
@@ -41,7 +47,7 @@ pub struct DeletePreview {
 }
 
 /// The result of a deletion or of its dry run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(untagged)]
 pub enum Deletion {
     /// The deletion was committed.
@@ -83,13 +89,16 @@ pub struct Setting {
     /// The key expires with this lease, unless it is overwritten first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
+    /// The key keeps its lease and its deadline. The request fails if the key does not exist.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_lease: bool,
 }
 
 impl Setting {
     /// A value that stays.
     #[must_use]
     pub const fn new(key: Key, value: Value) -> Setting {
-        Setting { key, value, ttl: None, lease: None }
+        Setting { key, value, ttl: None, lease: None, keep_lease: false }
     }
 }
 
@@ -99,16 +108,6 @@ impl Setting {
 pub struct Clearing {
     /// The key to delete.
     pub key: Key,
-}
-
-/// Deletes a range of keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct RangeClearing {
-    /// The start of the range, inclusive.
-    pub from: Key,
-    /// The end of the range, exclusive.
-    pub to: Key,
 }
 
 /// An operation on the value of a key.
@@ -134,6 +133,9 @@ pub struct Stamping {
     /// appended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
+    /// Writes the versionstamp of a key as 20 hexadecimal digits instead of ten bytes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub text: bool,
 }
 
 /// One mutation of a transaction.
@@ -196,6 +198,9 @@ pub struct AtomicRequest {
     /// versionstamp is appended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u32>,
+    /// Writes the versionstamp of a key as 20 hexadecimal digits instead of ten bytes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub text: bool,
 }
 
 /// The name of an atomic operation.
@@ -228,15 +233,15 @@ impl AtomicRequest {
     /// The change that it makes to a key.
     #[must_use]
     pub fn into_change(self, key: Key) -> Change {
-        let AtomicRequest { op, operand, offset } = self;
+        let AtomicRequest { op, operand, offset, text } = self;
         match op {
             AtomicName::SetVersionstampedKey => {
                 let value = operand.into_value();
-                Change::SetVersionstampedKey(Stamping { key, value, offset })
+                Change::SetVersionstampedKey(Stamping { key, value, offset, text })
             }
             AtomicName::SetVersionstampedValue => {
                 let value = operand.into_value();
-                Change::SetVersionstampedValue(Stamping { key, value, offset })
+                Change::SetVersionstampedValue(Stamping { key, value, offset, text })
             }
             AtomicName::Add => Change::Add(Operating { key, operand }),
             AtomicName::Min => Change::Min(Operating { key, operand }),
@@ -265,6 +270,8 @@ pub enum Action {
     Atomic(Key, AtomicOp, Value),
     /// A set whose key bears the versionstamp from an offset on.
     StampedKey(Key, usize, Value),
+    /// The same with the versionstamp in hexadecimal digits.
+    StampedTextKey(Key, usize, Value),
     /// A set whose value bears the versionstamp from an offset on.
     StampedValue(Key, Value, usize),
 }
@@ -279,13 +286,16 @@ impl From<Change> for Action {
             Operand::Text(_) | Operand::Bytes(_) => atomic(on_bytes, operating),
         };
         match change {
+            Change::Set(Setting { key, value, keep_lease: true, .. }) => {
+                Action::SetLeased(key, value, KeyLease::Kept)
+            }
             Change::Set(Setting { key, value, ttl: Some(ttl), .. }) => {
                 Action::SetLeased(key, value, KeyLease::New { id: None, ttl })
             }
-            Change::Set(Setting { key, value, ttl: None, lease: Some(lease) }) => {
+            Change::Set(Setting { key, value, lease: Some(lease), .. }) => {
                 Action::SetLeased(key, value, KeyLease::Granted(lease))
             }
-            Change::Set(Setting { key, value, ttl: None, lease: None }) => Action::Set(key, value),
+            Change::Set(Setting { key, value, .. }) => Action::Set(key, value),
             Change::Clear(Clearing { key }) => Action::Clear(key),
             Change::ClearRange(RangeClearing { from, to }) => {
                 Action::ClearRange(KeyRange::new(from, to))
@@ -298,12 +308,16 @@ impl From<Change> for Action {
             Change::Xor(operating) => arithmetic(AtomicOp::CounterXor, AtomicOp::Xor, operating),
             Change::AppendIfFits(operating) => atomic(AtomicOp::AppendIfFits, operating),
             Change::CompareAndClear(operating) => atomic(AtomicOp::CompareAndClear, operating),
-            Change::SetVersionstampedKey(Stamping { key, value, offset }) => {
-                let (key, offset) = stamp_room(key.0, offset);
+            Change::SetVersionstampedKey(Stamping { key, value, offset, text: true }) => {
+                let (key, offset) = stamp_room(StampPart::TextKey, key.0, offset);
+                Action::StampedTextKey(Key(key), offset, value)
+            }
+            Change::SetVersionstampedKey(Stamping { key, value, offset, text: false }) => {
+                let (key, offset) = stamp_room(StampPart::Key, key.0, offset);
                 Action::StampedKey(Key(key), offset, value)
             }
-            Change::SetVersionstampedValue(Stamping { key, value, offset }) => {
-                let (value, offset) = stamp_room(value.0, offset);
+            Change::SetVersionstampedValue(Stamping { key, value, offset, .. }) => {
+                let (value, offset) = stamp_room(StampPart::Value, value.0, offset);
                 Action::StampedValue(key, Value(value), offset)
             }
         }
@@ -311,12 +325,12 @@ impl From<Change> for Action {
 }
 
 /// Where the versionstamp goes. Without a place it gets one at the end.
-fn stamp_room(bytes: Bytes, offset: Option<u32>) -> (Bytes, usize) {
+fn stamp_room(part: StampPart, bytes: Bytes, offset: Option<u32>) -> (Bytes, usize) {
     match offset {
         Some(offset) => (bytes, usize::try_from(offset).unwrap_or(usize::MAX)),
         None => {
-            let room = [0; Versionstamp::LENGTH];
-            ([&bytes[..], &room].concat().into(), bytes.len())
+            let room = vec![0; part.width()];
+            ([&bytes[..], &room[..]].concat().into(), bytes.len())
         }
     }
 }
@@ -334,7 +348,7 @@ pub struct Reading {
     /// The end of the range, exclusive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Key>,
-    /// The prefix of the keys to read.
+    /// The prefix of the keys to read. `from` and `to` may narrow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
     /// The maximum number of keys: 1 to 10,000, by default 1,000.
@@ -416,6 +430,9 @@ pub struct TransactionRequest {
     /// Mutations, which are applied in order.
     #[serde(default)]
     pub mutations: Vec<Change>,
+    /// Reports the effect of each mutation in `results`. This reads their keys, so it needs the read grant.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub returning: bool,
     /// The idempotency key. Requests with the same key commit at most once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_id: Option<String>,
@@ -431,6 +448,9 @@ pub struct TransactionAnswer {
     pub versionstamp: Option<Versionstamp>,
     /// The results of the reads, in request order.
     pub reads: Vec<ReadResult>,
+    /// The effects of the mutations, in request order, with `returning`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub results: Vec<MutationResult>,
 }
 
 /// `POST /v1/transactions/begin`: an interactive transaction.

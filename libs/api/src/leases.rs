@@ -105,6 +105,8 @@ pub enum KeyLease {
     },
     /// One that was granted.
     Granted(LeaseId),
+    /// The one that the key has, if any. The key must exist.
+    Kept,
 }
 
 /// A request for a new lease.

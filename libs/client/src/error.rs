@@ -62,7 +62,7 @@ pub enum ClientError {
     #[error("the range ends before it begins")]
     InvertedRange,
     /// A key or value is too short for a versionstamp at that place.
-    #[error("a versionstamp needs ten bytes from the offset on")]
+    #[error("a versionstamp needs ten bytes from the offset on, or 20 as text")]
     StampPlace,
     /// What is read depends on a versionstamp that the commit will make.
     #[error("what is read depends on the versionstamp of this transaction, which is not known yet")]

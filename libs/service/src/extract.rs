@@ -1,5 +1,7 @@
 //! Extractors that answer bad input with a problem naming the field.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
@@ -16,7 +18,7 @@ use http_body_util::BodyExt as _;
 use plinth_api::{ErrorCode, HEADER_EPOCH};
 use plinth_types::{Epoch, normalize_whole_numbers};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::timeout;
 
 use crate::budget::Share;
@@ -30,6 +32,9 @@ pub(crate) const BODY_TIME: Duration = Duration::from_secs(20);
 /// How much of a refused body is read to its end, in bytes.
 const DISCARD_LIMIT: usize = 2 * BODY_LIMIT;
 
+/// The field with which some routes only validate a change.
+const DRY_RUN: &str = "dry_run";
+
 /// Headers that an answer has in the end.
 const USUAL_HEADERS: usize = 8;
 
@@ -37,10 +42,8 @@ const USUAL_HEADERS: usize = 8;
 #[derive(Clone, Debug, Default)]
 pub struct Body(pub Bytes);
 
-/// The body of a change that takes none. Refuses one that asks for a dry run, because some routes take `dry_run` in the
-/// body, and this one would make the change.
-///
-/// Any other body is ignored, because clients send `{}`, `null` and the like.
+/// The body of a request that takes none. Refuses one with content, which would be ignored. Clients that always send a
+/// body may send `{}`, `null` and the like.
 #[derive(Clone, Copy, Debug)]
 pub struct NoBody;
 
@@ -71,14 +74,34 @@ impl<S: Sync> FromRequest<S> for Body {
 impl<S: Sync> FromRequest<S> for NoBody {
     type Rejection = Failure;
     async fn from_request(request: Request, _: &S) -> Result<NoBody, Failure> {
-        const FIELD: &str = "dry_run";
-
-        let Body(body) = Body::read(request).await?;
-        if body.windows(FIELD.len()).any(|word| word == FIELD.as_bytes()) {
-            let detail = "this request takes no body, so dry_run would be ignored; see /openapi.json for its parameters";
-            return Err(invalid(detail).with("field", FIELD));
+        if request.body().is_end_stream() {
+            return Ok(NoBody);
         }
-        Ok(NoBody)
+        let is_service = Caller::of(request.extensions()) == Caller::Service;
+        let Body(body) = Body::read(request).await?;
+
+        // Services of two releases must understand each other, but no dry run may make a change.
+        match ignored_field(&body) {
+            Some(field) if !is_service || field == DRY_RUN => {
+                let detail = format!(
+                    "this request takes no body, so {field} would be ignored; see /openapi.json for its parameters"
+                );
+                Err(invalid(detail).with("field", field))
+            }
+            _ => Ok(NoBody),
+        }
+    }
+}
+
+/// Names a part of a body that says something, if there is one.
+fn ignored_field(body: &[u8]) -> Option<String> {
+    if body.windows(DRY_RUN.len()).any(|word| word == DRY_RUN.as_bytes()) {
+        return Some(DRY_RUN.to_owned());
+    }
+    match serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(body) {
+        Ok(fields) => fields.into_keys().next(),
+        Err(_) if matches!(body.trim_ascii(), b"" | b"null" | b"[]" | b"\"\"") => None,
+        Err(_) => Some("body".to_owned()),
     }
 }
 
@@ -329,12 +352,34 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
         {
             only_known(query, known)?;
         }
-        let pairs = serde_urlencoded::Deserializer::new(form_urlencoded::parse(query.as_bytes()));
-        serde_path_to_error::deserialize(pairs).map(Query).map_err(|error| {
+
+        let mut query = Cow::Borrowed(query);
+        loop {
+            let pairs = form_urlencoded::parse(query.as_bytes());
+            let pairs = serde_urlencoded::Deserializer::new(pairs);
+            let error = match serde_path_to_error::deserialize(pairs) {
+                Ok(parsed) => return Ok(Query(parsed)),
+                Err(error) => error,
+            };
+
+            // A boolean without a value is true. Only the refusal shows that it is no empty text.
             let field = error.path().to_string();
-            invalid(format!("query parameter {field}: {}", error.inner())).with("field", field)
-        })
+            let Some(completed) = with_flag_set(&query, &field) else {
+                let detail = format!("query parameter {field}: {}", error.inner());
+                return Err(invalid(detail).with("field", field));
+            };
+            query = Cow::Owned(completed);
+        }
     }
+}
+
+/// Gives the parameter `name` the value `true`, if the query has it without a value.
+fn with_flag_set(query: &str, name: &str) -> Option<String> {
+    let set = format!("{name}=true");
+    let mut pairs: Vec<&str> = query.split('&').collect();
+    let bare = pairs.iter().position(|pair| *pair == name)?;
+    pairs[bare] = &set;
+    Some(pairs.join("&"))
 }
 
 fn only_known(query: &str, known: &[&str]) -> Result<(), Failure> {

@@ -299,12 +299,11 @@ impl Transaction {
     pub fn stamp(&mut self, stamp: Versionstamp) {
         for StampPlace { mutation, part, offset } in std::mem::take(&mut self.stamps) {
             let Some((key, value)) = set_at(&mut self.mutations, mutation) else { continue };
-            match part {
-                StampPart::Key => {
-                    *key = Key::from(stamped(key.as_bytes(), offset, stamp));
-                    self.writes.push(KeyRange::single(key));
-                }
-                StampPart::Value => *value = Value::from(stamped(value.as_bytes(), offset, stamp)),
+            if part.is_key() {
+                *key = Key::from(part.fill(key.as_bytes(), offset as usize, stamp));
+                self.writes.push(KeyRange::single(key));
+            } else {
+                *value = Value::from(part.fill(value.as_bytes(), offset as usize, stamp));
             }
         }
     }
@@ -357,22 +356,6 @@ fn set_at(mutations: &mut [Mutation], index: u32) -> Option<(&mut Key, &mut Valu
     }
 }
 
-fn stamped(bytes: &[u8], offset: u32, stamp: Versionstamp) -> Vec<u8> {
-    let mut bytes = bytes.to_vec();
-    let room = stamp_room(bytes.len(), offset).and_then(|room| bytes.get_mut(room));
-    if let Some(room) = room {
-        room.copy_from_slice(&stamp.to_bytes());
-    }
-    bytes
-}
-
-/// The ten bytes from `offset` on, where there are so many.
-fn stamp_room(length: usize, offset: u32) -> Option<std::ops::Range<usize>> {
-    let from = usize::try_from(offset).ok()?;
-    let to = from.checked_add(Versionstamp::LENGTH)?;
-    (to <= length).then_some(from..to)
-}
-
 /// Every place must be there. Answers which mutations have one in their key.
 fn check_stamps(
     stamps: &[StampPlace],
@@ -385,12 +368,11 @@ fn check_stamps(
         let Some(Mutation::Set { key, value }) = mutations.get(index) else {
             return Err(wrong());
         };
-        let length = match part {
-            StampPart::Key => key.0.len(),
-            StampPart::Value => value.0.len(),
-        };
-        stamp_room(length, *offset).ok_or_else(wrong)?;
-        if *part == StampPart::Key {
+        let length = if part.is_key() { key.0.len() } else { value.0.len() };
+        if (*offset as usize).saturating_add(part.width()) > length {
+            return Err(wrong());
+        }
+        if part.is_key() {
             // No versionstamp may move a key from one keyspace to another.
             let fixed = key.as_bytes().get(..usize::try_from(*offset).unwrap_or(usize::MAX));
             let moves = key.is_system() && !fixed.is_some_and(is_kept_by_services);

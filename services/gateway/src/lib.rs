@@ -49,7 +49,7 @@ pub use plinth_access::authenticate::token_hash;
 pub use plinth_access::signed_tokens::DownloadJwks;
 pub use plinth_etcd_api::config::{EtcdConfig, EtcdPort};
 pub use plinth_etcd_api::etcd_routes;
-pub use plinth_http_api::routes::openapi;
+pub use plinth_http_api::routes::{application_document, openapi};
 pub use plinth_status::client_certificates::EtcdTls;
 
 use std::sync::Arc;

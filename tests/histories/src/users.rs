@@ -200,6 +200,7 @@ impl User {
             reads: reads.clone(),
             mutations: changes.clone(),
             idempotency_id,
+            returning: false,
         };
         let mut fates: Vec<Fate> = Vec::new();
         let mut told = Vec::new();
@@ -209,7 +210,7 @@ impl User {
             let answer = self.post::<TransactionAnswer>(self.any_gateway(), path, &request).await;
             let fate = match answer {
                 Ok(answer) => {
-                    let TransactionAnswer { version, versionstamp: stamp, reads } = answer;
+                    let TransactionAnswer { version, versionstamp: stamp, reads, .. } = answer;
                     told = reads;
                     times = if self.one_in(2) { times.min(1) } else { 0 };
                     Fate::Committed { version, stamp }
@@ -293,6 +294,7 @@ fn mark(record: &mut Transaction) -> Change {
         key: Key::from(key.as_str()),
         value,
         offset: Some(0),
+        text: false,
     })
 }
 

@@ -201,7 +201,7 @@ fn import_cycles(metadata: &Metadata) -> anyhow::Result<Vec<String>> {
     Ok(messages)
 }
 
-/// Every service's document, as it stands in `openapi/`.
+/// Every service's document and that for applications, as they stand in `openapi/`.
 fn documents() -> BTreeMap<&'static str, String> {
     [
         ("coordinator", plinth_coordinator::openapi()),
@@ -216,6 +216,7 @@ fn documents() -> BTreeMap<&'static str, String> {
     ]
     .into_iter()
     .map(|(service, document)| (service, plinth_service::document_text(&document)))
+    .chain([("application", plinth_gateway::application_document())])
     .collect()
 }
 

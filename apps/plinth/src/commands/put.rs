@@ -53,7 +53,7 @@ pub(crate) fn put(args: &PutArgs) -> Result<(), Stop> {
     };
     let mut checks = conditions::checks(&key, &args.conditions, &args.common)?;
     checks.extend(args.if_absent.then(|| conditions::is_absent(&key, true)));
-    let set = Setting { key, value: Value::from(value), ttl: args.ttl, lease: args.lease };
+    let set = Setting { ttl: args.ttl, lease: args.lease, ..Setting::new(key, Value::from(value)) };
     let mutations = vec![Change::Set(set)];
     let transaction =
         TransactionRequest { checks: checks.clone(), mutations, ..Default::default() };

@@ -38,6 +38,8 @@ pub struct LockClaim {
     is_ticket_required: bool,
     /// The ticket's value, or `None` to keep it.
     value: Option<Value>,
+    /// True if the contender takes only a free lock, and does not join the queue otherwise.
+    if_free: bool,
 }
 
 /// The result of one step.
@@ -90,7 +92,18 @@ impl LockClaim {
         if is_text && tickets != LockTickets::Off {
             ticket = Some(ticket_key(&name, &owner));
         }
-        Ok(LockClaim { name, lease, owner, ticket, is_ticket_required, value })
+        Ok(LockClaim { name, lease, owner, ticket, is_ticket_required, value, if_free: false })
+    }
+
+    /// With `if_free`, the contender writes nothing unless it gets the lock at once.
+    #[must_use]
+    pub fn only_if_free(self, if_free: bool) -> LockClaim {
+        LockClaim { if_free, ..self }
+    }
+
+    /// Returns true if the contender does not join the queue of a lock that is taken.
+    pub fn is_only_trying(&self) -> bool {
+        self.if_free
     }
 
     /// Requires the grants for the lock's keys, and counts the access. The caller must authorize the lease.
@@ -113,7 +126,7 @@ impl LockClaim {
         let within = scoped.deadline();
         let committed = scoped.transact(FirstRead::Latest, within, |transaction| async move {
             let (standing, writes) = Box::pin(self.decide(scoped, &transaction)).await?;
-            if writes.is_empty() {
+            if writes.is_empty() || (self.if_free && !matches!(standing, Standing::Holds(_))) {
                 return Ok(standing);
             }
 
@@ -205,12 +218,14 @@ impl LockClaim {
                 writes.push((key.clone(), self.value.clone().unwrap_or_default()));
                 // Joining is a blind write, so contenders do not conflict. Only an unused lock is
                 // taken in the same commit.
-                if queue.key_count == 0 && lock.is_none() {
+                if self.may_skip(&queue) && lock.is_none() {
                     transaction.add_read_conflict(&queue_range(&self.name))?;
                     ticket = Some(key.clone());
-                } else if is_newcomer && let Some(last) = queue.contenders.last() {
+                } else if (is_newcomer || self.if_free)
+                    && let Some(last) = queue.contenders.last()
+                {
                     ahead = key_to_follow(last);
-                } else {
+                } else if !self.if_free {
                     return Ok((Standing::Unsettled, writes));
                 }
             }
@@ -224,6 +239,12 @@ impl LockClaim {
         writes.push((self.name.clone(), Value::from(self.owner.as_str())));
         let held = AcquiredLock { token: Version::ZERO, owner: self.owner.clone(), ticket };
         Ok((Standing::Holds(held), writes))
+    }
+
+    /// Returns true if the lock may be taken in the commit that writes the ticket. That commit
+    /// conflicts with the keys of nested locks too, so a contender that can queue does so instead.
+    fn may_skip(&self, queue: &LockQueue) -> bool {
+        queue.key_count == 0 || (self.if_free && queue.contenders.is_empty())
     }
 
     /// Returns the standing of a contender that must wait, for the lock's key or for one `ahead`.

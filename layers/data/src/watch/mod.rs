@@ -14,6 +14,7 @@ mod feeds;
 mod group;
 mod index;
 mod key;
+mod merged;
 mod permit;
 mod previous;
 mod range;
@@ -29,7 +30,7 @@ use plinth_access::principal::Principal;
 use plinth_client::Database;
 use plinth_runtime::Scope;
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, Version};
+use plinth_types::{Key, KeyRange, RangeSet, Version};
 
 use super::limits::Limits;
 use crate::changed_keys::{InheritedWatches, Numbering};
@@ -40,6 +41,7 @@ pub use delivery::Fragment;
 use feeds::Feeds;
 pub use group::WatchGroup;
 pub use key::WatchedKey;
+pub use merged::{Contacts, MergedWatch};
 use permit::WatchPermits;
 pub use previous::{PreviousValues, piece_length};
 pub use range::{Detail, PreviousRows, RangeWatch};
@@ -108,6 +110,29 @@ impl Watches {
             Detail::Keys | Detail::Ranges => PreviousRows::None,
         };
         Ok(RangeWatch::new(permit, feeds, group, after, previous).requiring(detail))
+    }
+
+    /// As [`Watches::range`], for the keys of several ranges in one order. Each separate range counts as a watch.
+    pub async fn ranges(
+        &self,
+        principal: &Principal,
+        ranges: &[KeyRange],
+        mut after: Option<Version>,
+        detail: Detail,
+    ) -> Result<MergedWatch, Failure> {
+        let mut disjoint: Vec<KeyRange> = ranges.iter().collect::<RangeSet>().into_iter().collect();
+        if disjoint.is_empty() {
+            // A watch without keys still reports its progress.
+            disjoint.extend(ranges.first().cloned());
+        }
+
+        let mut watches = Vec::with_capacity(disjoint.len());
+        for range in disjoint {
+            let watch = self.range(principal, range, after, detail).await?;
+            after.get_or_insert(watch.version());
+            watches.push(watch);
+        }
+        Ok(MergedWatch::new(watches))
     }
 
     /// Returns the version after which a watch of etcd's API continues. It differs from `after` only if that is a revision of

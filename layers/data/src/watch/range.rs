@@ -7,7 +7,7 @@ use plinth_access::errors::failed;
 use plinth_api::storage::{ChangeFilter, OLDEST_VERSION, RowChange};
 use plinth_api::{ErrorCode, Problem};
 use plinth_service::Failure;
-use plinth_types::Version;
+use plinth_types::{KeyRange, Version};
 use tokio::time::timeout;
 
 use super::buffers::memory_to_send;
@@ -138,6 +138,11 @@ impl RangeWatch {
         RangeWatch { filter: Some(filter), ..self }
     }
 
+    /// Returns the watched keys.
+    pub fn range(&self) -> &KeyRange {
+        &self.permit.range
+    }
+
     /// Returns a signal for a stream to report that part of the range cannot be read.
     pub fn contact(&self) -> Contact {
         self.contact.clone()
@@ -156,6 +161,16 @@ impl RangeWatch {
     /// Returns true if changes are ready to read.
     pub fn has_pending(&self) -> bool {
         self.pending.is_some()
+    }
+
+    /// Returns the version of the changes that are ready to read. Call it only between versions.
+    pub(super) fn next_version(&mut self) -> Option<Version> {
+        let next = self.pending.as_ref()?.next_version();
+        if next.is_none() {
+            // The batch was evicted. A read notices that, and makes the next wait fetch it again.
+            let _ = self.read(0);
+        }
+        next
     }
 
     /// Returns the memory that is needed to send the changes that are ready to read.

@@ -6,7 +6,7 @@
 
 use plinth_access::owner::Owner;
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{ReadResult, TransactionAnswer};
+use plinth_api::gateway::{MutationResult, ReadResult, TransactionAnswer};
 use plinth_api::leases::LeaseId;
 use plinth_data::engine::Scoped;
 use plinth_data::errors::BodyError;
@@ -63,8 +63,14 @@ impl Lookup<'_> {
         &self,
         transaction: &Transaction<'_>,
         reads: &[ReadResult],
+        results: &[MutationResult],
     ) -> Result<(), ClientError> {
-        self.store(transaction, serde_json::to_value(reads).unwrap_or_default())
+        let answer = if results.is_empty() {
+            serde_json::json!(reads)
+        } else {
+            serde_json::json!({"reads": reads, "results": results})
+        };
+        self.store(transaction, answer)
     }
 
     /// Stores that the request has not committed and never will.
@@ -98,13 +104,22 @@ fn replay(
             "the idempotency key was used for a different request; use a new one for each transaction",
         ));
     }
-    let reads = serde_json::from_value(outcome.answer).map_err(|_| {
+
+    // The record of a request without `returning` is only the list of its reads.
+    let (reads, results) = match outcome.answer {
+        serde_json::Value::Object(mut both) => {
+            (both.remove("reads").unwrap_or_default(), both.remove("results").unwrap_or_default())
+        }
+        reads => (reads, serde_json::Value::Array(Vec::new())),
+    };
+    let unreadable = |_: serde_json::Error| {
         Failure::new(ErrorCode::Damaged, "the record of the idempotency id is unreadable")
-    })?;
+    };
     Ok(Some(TransactionAnswer {
         version: versionstamp.version,
         versionstamp: Some(versionstamp),
-        reads,
+        reads: serde_json::from_value(reads).map_err(unreadable)?,
+        results: serde_json::from_value(results).map_err(unreadable)?,
     }))
 }
 

@@ -145,11 +145,12 @@ impl<'a> Interactive<'a> {
         reservation: &mut Reservation,
     ) -> Result<Vec<ReadResult>, BodyError> {
         self.scoped.expiry().admit(plan.grants()).await?;
-        let reads = check_and_read(transaction, plan, reservation).await?;
-        check_leases(&self.scoped, transaction, &plan.actions).await?;
+        let (reads, _) = check_and_read(transaction, plan, reservation).await?;
+        let kept = check_leases(&self.scoped, transaction, &plan.actions).await?;
         operations::check_effects(transaction, &plan.actions).await?;
         let change = |transaction: &Transaction<'_>| {
-            operations::change(transaction, &plan.actions, || new_lease(&self.scoped))
+            operations::change(transaction, &plan.actions, &kept, || new_lease(&self.scoped))
+                .map(drop)
         };
         self.scoped.check_space(change).await?;
 
@@ -190,7 +191,7 @@ impl<'a> Interactive<'a> {
                 return Ok(earlier);
             }
             if !transaction.is_read_only() || self.scoped.may_record_reads() {
-                lookup.record(transaction, &[])?;
+                lookup.record(transaction, &[], &[])?;
             }
         }
 
@@ -201,6 +202,7 @@ impl<'a> Interactive<'a> {
             version: version.unwrap_or_default(),
             versionstamp,
             reads: Vec::new(),
+            results: Vec::new(),
         })
     }
 

@@ -1,11 +1,13 @@
 //! Grants leases with an idempotency key, and checks the leases of a plan.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use plinth_api::ErrorCode;
 use plinth_api::gateway::Action;
-use plinth_api::leases::{KeyLease, LeaseAnswer, Ttl};
+use plinth_api::leases::{KeyLease, LeaseAnswer, LeaseId, Ttl};
+use plinth_api::storage::READ_BATCH_KEYS;
+use plinth_data::Isolation;
 use plinth_data::engine::Scoped;
 use plinth_data::errors::BodyError;
 use plinth_data::lease_requests::{Grant, grant_unless};
@@ -13,6 +15,7 @@ use plinth_data::leases::{authorize_attachments, authorize_lease, claim, ended, 
 use plinth_data::transaction::Transaction;
 use plinth_service::Failure;
 use plinth_system_config::Permission;
+use plinth_types::Key;
 
 use super::idempotency::look_up;
 use crate::request::{IdempotencyKey, outcome_unknown};
@@ -28,7 +31,7 @@ pub(crate) async fn grant_lease(
         let Some(key) = key else { return Ok(None) };
         let lookup = look_up(scoped, &transaction, key).await?;
         if lookup.earlier.is_none() {
-            lookup.record(&transaction, &[])?;
+            lookup.record(&transaction, &[], &[])?;
         }
         Ok(lookup.earlier.map(|earlier| earlier.version))
     });
@@ -46,14 +49,17 @@ pub(crate) async fn grant_lease(
 }
 
 /// Refuses to attach keys to leases that have ended or belong to another user. An interactive
-/// transaction learns this at its step, and not at its commit.
+/// transaction learns this at its step, and not at its commit. Returns the leases that keys keep.
 pub(super) async fn check_leases(
     scoped: &Scoped<'_>,
     transaction: &Transaction<'_>,
     actions: &[Action],
-) -> Result<(), BodyError> {
-    let mut checked = BTreeSet::new();
+) -> Result<BTreeMap<Key, LeaseId>, BodyError> {
+    let (mut checked, mut keeping) = (BTreeSet::new(), Vec::new());
     for action in actions {
+        if let Action::SetLeased(key, _, KeyLease::Kept) = action {
+            keeping.push(key.clone());
+        }
         if let Action::SetLeased(_, _, KeyLease::Granted(id)) = *action
             && checked.insert(id)
         {
@@ -64,5 +70,37 @@ pub(super) async fn check_leases(
             Box::pin(authorize_attachments(scoped, &[id])).await?;
         }
     }
-    Ok(())
+
+    if keeping.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    Box::pin(present_leases(transaction, &keeping)).await
+}
+
+/// Returns the leases of those keys that have one. Fails if a key is gone, because an update would
+/// otherwise bring an expired registration back for good.
+async fn present_leases(
+    transaction: &Transaction<'_>,
+    keys: &[Key],
+) -> Result<BTreeMap<Key, LeaseId>, BodyError> {
+    let gone = |key: &Key| {
+        let detail = format!("there is no key {key} whose lease could be kept");
+        BodyError::from(Failure::new(ErrorCode::KeyNotFound, detail))
+    };
+
+    let (mut leases, mut checked) = (BTreeMap::new(), BTreeSet::new());
+    for batch in keys.chunks(READ_BATCH_KEYS) {
+        let rows = transaction.get_rows(batch, Isolation::Serializable, 0).await?;
+        for (key, row) in batch.iter().zip(rows) {
+            let Some(row) = row else { return Err(gone(key)) };
+            let Some(id) = row.lease else { continue };
+
+            // A large lease ends before its last keys are removed.
+            if checked.insert(id) && !transaction.has_lease(id).await? {
+                return Err(gone(key));
+            }
+            leases.insert(key.clone(), id);
+        }
+    }
+    Ok(leases)
 }

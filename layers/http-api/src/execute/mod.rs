@@ -9,6 +9,7 @@ pub(super) mod locks;
 mod operations;
 mod pages;
 pub(super) mod reads;
+mod results;
 mod rows;
 pub(super) mod sessions;
 pub(super) mod writes;

@@ -1,8 +1,10 @@
 //! Checks, reads and mutations on a transaction.
 
+use std::collections::BTreeMap;
+
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{Action, DeletePreview, Operand, ReadResult};
+use plinth_api::gateway::{Action, DeletePreview, FailedCheck, Operand, ReadResult};
 use plinth_api::leases::{KeyLease, LeaseId};
 use plinth_data::errors::BodyError;
 use plinth_data::memory::Reservation;
@@ -33,25 +35,35 @@ pub(super) async fn check_effects(
         Action::ClearRange(range) => Mutation::ClearRange(range),
         Action::Atomic(key, op, operand) => Mutation::Atomic { key, op, operand },
         // No other action can name the new key, so an empty range keeps its place in the list.
-        Action::StampedKey(key, ..) => Mutation::ClearRange(KeyRange::new(key.clone(), key)),
+        Action::StampedKey(key, ..) | Action::StampedTextKey(key, ..) => {
+            Mutation::ClearRange(KeyRange::new(key.clone(), key))
+        }
     };
     transaction.check_effects(&Vec::from_iter(actions.iter().map(effect))).await
 }
 
-/// Buffers mutations in the transaction. `new_lease` supplies the id for each key written with a TTL.
+/// Buffers mutations in the transaction. `new_lease` supplies the id for each key written with a TTL, and `kept` has the
+/// leases that keys keep. Returns the granted leases, in order.
 pub(super) fn change(
     transaction: &Transaction<'_>,
     actions: &[Action],
+    kept: &BTreeMap<Key, LeaseId>,
     new_lease: impl Fn() -> LeaseId,
-) -> Result<(), ClientError> {
+) -> Result<Vec<LeaseId>, ClientError> {
+    let mut granted = Vec::new();
     let apply = |action: &Action| match action {
         Action::Set(key, value) => transaction.set(key, value),
+        Action::SetLeased(key, value, KeyLease::Kept) => match kept.get(key) {
+            Some(lease) => transaction.set_with_lease(key, value, *lease),
+            None => transaction.set(key, value),
+        },
         Action::SetLeased(key, value, KeyLease::Granted(lease)) => {
             transaction.set_with_lease(key, value, *lease)
         }
         Action::SetLeased(key, value, KeyLease::New { id, ttl }) => {
             let id = id.unwrap_or_else(&new_lease);
             transaction.grant_lease(id, *ttl)?;
+            granted.push(id);
             transaction.set_with_lease(key, value, id)
         }
         Action::Clear(key) => transaction.clear(key),
@@ -60,11 +72,15 @@ pub(super) fn change(
         Action::StampedKey(key, offset, value) => {
             transaction.set_versionstamped_key(key, *offset, value)
         }
+        Action::StampedTextKey(key, offset, value) => {
+            transaction.set_versionstamped_text_key(key, *offset, value)
+        }
         Action::StampedValue(key, value, offset) => {
             transaction.set_versionstamped_value(key, value, *offset)
         }
     };
-    actions.iter().try_for_each(apply)
+    actions.iter().try_for_each(apply)?;
+    Ok(granted)
 }
 
 /// Performs reads concurrently and returns their results in the requested order. Afterwards `reservation` covers the
@@ -145,7 +161,16 @@ pub(super) async fn check(
         let row = row.as_ref();
         if !expected.holds(row.map(|row| &row.value), row.and_then(|row| row.changed)) {
             note_contention(key);
-            return Err(check_failed(index, key, expected, row).into());
+            let mut failure = check_failed(index, key, expected, row);
+            let shown = row.filter(|row| row.value_bytes() <= VALUE_LIMIT);
+            failure.0.check = Some(Box::new(FailedCheck {
+                index,
+                key: key.clone(),
+                exists: row.is_some(),
+                value: shown.map(|row| row.value.clone()),
+                mod_version: row.and_then(|row| row.changed),
+            }));
+            return Err(failure.into());
         }
     }
     Ok(())

@@ -9,7 +9,7 @@ use plinth_api::storage::RowChange;
 use plinth_data::engine::Scoped;
 use plinth_data::memory::{Reservation, UNCOUNTED_BYTES};
 use plinth_data::view::Moment;
-use plinth_data::watch::{PreviousValues, RangeWatch, piece_length};
+use plinth_data::watch::{MergedWatch, PreviousValues, piece_length};
 use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, Version};
 
@@ -133,7 +133,7 @@ fn lack_values(changes: &[RowChange]) -> bool {
 /// Waits up to `wait` for the next changes of a watch, and returns them for one response.
 pub(crate) async fn poll(
     scoped: &Scoped<'_>,
-    mut watch: RangeWatch,
+    mut watch: MergedWatch,
     wait: Duration,
 ) -> Result<(Polled, Reservation), Failure> {
     watch.wait(wait).await?;

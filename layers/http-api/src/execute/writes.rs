@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use plinth_access::errors::failed;
-use plinth_api::Retry;
-use plinth_api::gateway::{Action, ReadResult, TransactionAnswer, Written};
+use plinth_api::gateway::{Action, MutationResult, ReadResult, TransactionAnswer, Written};
 use plinth_api::leases::{KeyLease, LeaseId};
+use plinth_api::{ErrorCode, Problem, Retry};
 use plinth_data::FirstRead;
 use plinth_data::engine::Scoped;
 use plinth_data::errors::{BodyError, invalid};
@@ -14,50 +14,67 @@ use plinth_data::leases::new_lease;
 use plinth_data::memory::Reservation;
 use plinth_data::transaction::{Committed, Transaction};
 use plinth_service::Failure;
+use plinth_system_config::Feature;
 use plinth_types::{LARGE_VALUE_LIMIT, Version};
 use tokio::sync::Mutex;
 
 use super::idempotency::{Lookup, before_lookup, look_up};
 use super::leases::check_leases;
 use super::operations::{change, check, check_effects, read};
+use super::results;
 use crate::request::{
     IdempotencyKey, Plan, max_range_bytes, outcome_unknown, spares_other_attempts,
 };
 
-/// Commits a plan that may have reads.
+/// Commits a plan that may have reads. The reservation covers the response, or the reads of a failed check.
 pub(crate) async fn transact(
     scoped: &Scoped<'_>,
     plan: &Plan,
     key: Option<&IdempotencyKey>,
-) -> Result<(TransactionAnswer, Reservation), Failure> {
+) -> Result<(Result<TransactionAnswer, Failure>, Reservation), Failure> {
     admit(scoped, plan).await.map_err(before_lookup(key))?;
     // A retry loads the first attempt's results from their record, which is one value.
-    let recorded = if key.is_some() && !plan.reads.is_empty() { LARGE_VALUE_LIMIT } else { 0 };
+    let has_results = plan.returning || !plan.reads.is_empty();
+    let recorded = if key.is_some() && has_results { LARGE_VALUE_LIMIT } else { 0 };
     let bytes = max_range_bytes(&plan.reads).max(recorded);
     let reservation = Mutex::new(if plan.actions.is_empty() && key.is_none() {
         scoped.begin_read(bytes).await?
     } else {
         scoped.reserve(bytes).await.map_err(before_lookup(key))?
     });
-    let (answer, _) = commit_plan(scoped, plan, key, false, Some(&reservation)).await?;
-    Ok((answer, reservation.into_inner()))
+    let committed = commit_plan(scoped, plan, key, false, Some(&reservation)).await;
+    Ok((committed.map(|(answer, _)| answer), reservation.into_inner()))
 }
 
-/// Commits a plan with one mutation, and reports the lease of its key.
+/// Commits a plan with one mutation, and reports the lease of its key. A reservation covers the mutation's result.
 pub(crate) async fn write(
     scoped: &Scoped<'_>,
     plan: &Plan,
     key: Option<&IdempotencyKey>,
-) -> Result<Written, Failure> {
-    admit(scoped, plan).await.map_err(before_lookup(key))?;
+) -> Result<(Written, Option<Reservation>), Failure> {
     let (grants_lease, existing) = match plan.actions.as_slice() {
         [Action::SetLeased(_, _, KeyLease::New { .. })] => (true, None),
         [Action::SetLeased(_, _, KeyLease::Granted(id))] => (false, Some(*id)),
         _ => (false, None),
     };
-    let (answer, granted) = commit_plan(scoped, plan, key, grants_lease, None).await?;
-    let versionstamp = answer.versionstamp.unwrap_or_default();
-    Ok(Written { version: answer.version, versionstamp, lease: granted.or(existing) })
+    let (mut answer, granted, reservation) = if plan.returning {
+        let (answer, reservation) = Box::pin(transact(scoped, plan, key)).await?;
+        let answer = answer?;
+        let granted = answer.results.first().and_then(|result| result.lease);
+        (answer, granted, Some(reservation))
+    } else {
+        admit(scoped, plan).await.map_err(before_lookup(key))?;
+        let (answer, granted) = commit_plan(scoped, plan, key, grants_lease, None).await?;
+        (answer, granted, None)
+    };
+
+    let written = Written {
+        version: answer.version,
+        versionstamp: answer.versionstamp.unwrap_or_default(),
+        lease: granted.or(existing),
+        result: answer.results.pop(),
+    };
+    Ok((written, reservation))
 }
 
 /// Authorizes a plan, and delays it if it grants leases while their expiry is behind.
@@ -109,8 +126,9 @@ async fn commit_plan<'s>(
             lookup.filter(|_| !plan.actions.is_empty() || records_reads.load(Ordering::Relaxed));
 
         // Checks and reads see the data from before the mutations.
-        let reads = if plan.checks.is_empty() && plan.reads.is_empty() {
-            Vec::new()
+        let is_blind = plan.checks.is_empty() && plan.reads.is_empty() && !plan.returning;
+        let (reads, mut results) = if is_blind {
+            (Vec::new(), Vec::new())
         } else if let Some(reservation) = reservation {
             let mut reservation = reservation.lock().await;
             Box::pin(check_and_read(&transaction, plan, &mut reservation)).await?
@@ -119,19 +137,23 @@ async fn commit_plan<'s>(
             Box::pin(check_and_read(&transaction, plan, &mut reservation)).await?
         };
 
-        check_leases(scoped, &transaction, &plan.actions).await?;
+        let kept = check_leases(scoped, &transaction, &plan.actions).await?;
         if plan.has_atomics() {
             Box::pin(check_effects(&transaction, &plan.actions)).await?;
         }
-        change(&transaction, &plan.actions, || lease.unwrap_or_else(|| new_lease(scoped)))?;
+        let next_lease = || lease.unwrap_or_else(|| new_lease(scoped));
+        let granted = change(&transaction, &plan.actions, &kept, next_lease)?;
+        if plan.returning {
+            Box::pin(results::complete(&transaction, &plan.actions, granted, &mut results)).await?;
+        }
         let version =
             if plan.actions.is_empty() { transaction.read_version().await? } else { Version::ZERO };
 
         // Record the response in the same commit as the mutations.
         if let Some(lookup) = lookup {
-            lookup.record(&transaction, &reads)?;
+            lookup.record(&transaction, &reads, &results)?;
         }
-        let answer = TransactionAnswer { version, versionstamp: None, reads };
+        let answer = TransactionAnswer { version, versionstamp: None, reads, results };
         Ok::<_, BodyError>((answer, lease))
     };
 
@@ -171,17 +193,44 @@ fn explain(failure: Failure, has_key: bool, is_looked_up: bool) -> Failure {
     failure
 }
 
-/// Evaluates a plan's checks and performs its reads. Afterwards `reservation` covers only the results, so that a
-/// commit holds no more memory than it needs.
+/// Evaluates a plan's checks and performs its reads, including those for `returning`. Afterwards `reservation` covers only
+/// the results, so that a commit holds no more memory than it needs.
 pub(super) async fn check_and_read(
     transaction: &Transaction<'_>,
     plan: &Plan,
     reservation: &mut Reservation,
-) -> Result<Vec<ReadResult>, BodyError> {
-    check(transaction, &plan.checks, reservation).await?;
-    let reads = read(transaction, &plan.reads, reservation).await?;
-    reservation.shrink_to(reads.iter().map(ReadResult::size).sum());
-    Ok(reads)
+) -> Result<(Vec<ReadResult>, Vec<MutationResult>), BodyError> {
+    let unmet = match check(transaction, &plan.checks, reservation).await {
+        Ok(()) => None,
+        Err(BodyError::Failure(failure)) if failure.0.code == ErrorCode::CheckFailed => {
+            Some(failure)
+        }
+        Err(error) => return Err(error),
+    };
+
+    // A failed check returns the reads, so that its caller can try again without another request.
+    let reads = match read(transaction, &plan.reads, reservation).await {
+        Err(BodyError::Failure(Failure(problem)))
+            if unmet.is_some() && problem.code == ErrorCode::LimitExceeded =>
+        {
+            Vec::new()
+        }
+        reads => reads?,
+    };
+    let bytes: usize = reads.iter().map(ReadResult::size).sum();
+    reservation.shrink_to(bytes);
+    if let Some(mut failure) = unmet {
+        failure.0.reads = reads;
+        return Err(failure.into());
+    }
+
+    let mut results = Vec::new();
+    if plan.returning {
+        results =
+            results::read_previous(transaction, &plan.actions, (&mut *reservation, bytes)).await?;
+        reservation.shrink_to(bytes + results::size(&results));
+    }
+    Ok((reads, results))
 }
 
 /// Returns true if a failure proves that no attempt with the idempotency key commits. The lookup rules out finished
@@ -196,6 +245,10 @@ pub(super) async fn authorize(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Fa
     plan.read_ranges().try_for_each(|range| scoped.authorize_read(&range))?;
     scoped.authorize_writes(plan.write_ranges())?;
 
+    if plan.actions.iter().any(|action| matches!(action, Action::StampedTextKey(..))) {
+        let topology = Box::pin(scoped.topology()).await?;
+        topology.live.recorded.config.require(Feature::TextStamps).map_err(Problem::from)?;
+    }
     if plan.lacks_offset {
         let topology = Box::pin(scoped.topology()).await?;
         if topology.live.recorded.config.parameters.legacy_versionstamps != 0 {
@@ -212,8 +265,6 @@ pub(super) async fn authorize(scoped: &Scoped<'_>, plan: &Plan) -> Result<(), Fa
 
 #[cfg(test)]
 mod tests {
-    use plinth_api::ErrorCode;
-
     use super::*;
 
     #[test]

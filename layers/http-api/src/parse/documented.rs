@@ -80,6 +80,18 @@ pub(crate) struct PutQuery {
     #[serde(default)]
     #[param(nullable)]
     lease: Option<LeaseId>,
+    /// The key keeps its lease and its deadline. The request fails if the key does not exist.
+    #[serde(default)]
+    keep_lease: bool,
+}
+
+/// Asks for the effect of a write.
+#[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ReturningQuery {
+    /// Report the previous value, the new counter or the number of deleted keys in `result`. This needs the read grant.
+    #[serde(default)]
+    returning: bool,
 }
 
 /// Selects the keys to read.
@@ -98,7 +110,7 @@ pub(crate) struct ListQuery {
     #[serde(default)]
     #[param(nullable)]
     at: Option<String>,
-    /// The prefix of the keys, percent-encoded.
+    /// The prefix of the keys, percent-encoded. `from` and `to` may narrow it. A watch takes up to 16 prefixes.
     #[serde(default)]
     #[param(nullable)]
     prefix: Option<String>,
@@ -148,6 +160,10 @@ pub(crate) struct ListQuery {
     /// For a watch, include the previous values. The watch ends with `history_gone` if the history lacks one.
     #[serde(default)]
     previous: bool,
+    /// For an event stream, begin with the present keys as events `keys`, followed by the event `synced`. A stream that
+    /// resumes after a version repeats them only if the history lacks its changes.
+    #[serde(default)]
+    initial: bool,
 }
 
 /// Selects the keys to read.

@@ -14,7 +14,7 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange};
 
 use super::conditions::condition;
-use crate::request::{Expected, range_of};
+use crate::request::{Expected, bounded};
 
 /// The header that carries an idempotency key.
 pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -66,7 +66,9 @@ impl<'a> Input<'a> {
         if self.parameters.is_empty() {
             return None;
         }
-        self.known.push(name);
+        if !self.known.contains(&name) {
+            self.known.push(name);
+        }
         let index = self.parameters.iter().position(|(given, _)| given == name.as_bytes())?;
         Some(self.parameters.remove(index).1)
     }
@@ -81,7 +83,12 @@ impl<'a> Input<'a> {
             .map_err(|error| invalid(name, format!("query parameter {name}: {error}")))
     }
 
+    /// Consumes `true` or `false`. The name alone means `true`.
     pub(super) fn flag(&mut self, name: &'static str) -> Result<bool, Failure> {
+        let query = self.parts.uri.query().unwrap_or_default();
+        if query.split('&').any(|pair| pair == name) {
+            return Ok(self.bytes(name).is_some());
+        }
         Ok(self.value(name)?.unwrap_or(false))
     }
 
@@ -100,14 +107,25 @@ impl<'a> Input<'a> {
         bytes.map(Some).map_err(|error| invalid(name, format!("{name} is not base64: {error}")))
     }
 
-    /// Consumes `prefix`, or `from` and `to`.
+    /// Consumes `prefix`, `from` and `to`.
     pub(super) fn range(&mut self) -> Result<Option<KeyRange>, Failure> {
         match ["prefix", "from", "to"].map(|name| self.bytes(name).map(Key::from)) {
             [None, None, None] => Ok(None),
-            [Some(prefix), None, None] => Ok(Some(KeyRange::of_prefix(&prefix))),
-            [None, from, to] => ordered(range_of(from, to)).map(Some),
-            [Some(_), ..] => Err(invalid("prefix", "give either a prefix, or from and to")),
+            [prefix, from, to] => ordered(bounded(prefix, from, to)).map(Some),
         }
+    }
+
+    /// As [`Input::range`], but `prefix` may be repeated. Returns at least one range.
+    pub(super) fn ranges(&mut self) -> Result<Vec<KeyRange>, Failure> {
+        let [from, to] = ["from", "to"].map(|name| self.bytes(name).map(Key::from));
+        let mut ranges = Vec::new();
+        while let Some(prefix) = self.bytes("prefix") {
+            ranges.push(ordered(bounded(Some(Key::from(prefix)), from.clone(), to.clone()))?);
+        }
+        if ranges.is_empty() {
+            ranges.push(ordered(bounded(None, from, to))?);
+        }
+        Ok(ranges)
     }
 
     /// Consumes `If-Match` and `If-None-Match` as checks on the key that a request writes.

@@ -15,11 +15,16 @@ use super::reads::{EVENT_STREAM, longest_wait};
 pub(crate) struct PostLock {
     pub(crate) name: Key,
     pub(crate) wait: Duration,
+    /// True if the contender must not join the queue.
+    pub(crate) if_free: bool,
 }
 
 impl Parse for PostLock {
     fn parse(input: &mut Input<'_>) -> Result<PostLock, Failure> {
-        Ok(PostLock { name: lock_name(input, KEY_LIMIT)?, wait: longest_wait(input)? })
+        let name = lock_name(input, KEY_LIMIT)?;
+        let if_free = input.flag("if_free")?;
+        let wait = if if_free { Duration::ZERO } else { longest_wait(input)? };
+        Ok(PostLock { name, wait, if_free })
     }
 }
 

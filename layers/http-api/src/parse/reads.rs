@@ -15,6 +15,8 @@ use crate::request::{Expected, Listing};
 
 /// The default and longest wait of a long poll.
 const LONGEST: Duration = Duration::from_secs(30);
+/// The most prefixes of one watch.
+const MAX_PREFIXES: usize = 16;
 pub(super) const EVENT_STREAM: &str = "text/event-stream";
 
 /// The request for a page of a lease's keys.
@@ -101,8 +103,10 @@ pub(crate) struct KeyWatchRequest {
 }
 
 pub(crate) struct RangeWatchRequest {
-    pub(crate) range: KeyRange,
+    pub(crate) ranges: Vec<KeyRange>,
     pub(crate) after: Option<Version>,
+    /// True if the stream begins with the present keys, unless it can resume.
+    pub(crate) initial: bool,
     pub(crate) detail: Detail,
     /// The wait of a long poll, or `None` for an event stream.
     pub(crate) wait: Option<Duration>,
@@ -152,7 +156,15 @@ pub(crate) enum GetKeys {
 
 impl Parse for GetKeys {
     fn parse(input: &mut Input<'_>) -> Result<GetKeys, Failure> {
-        input.skip_unset(&["reverse", "previous", "watch", "leases", "keys_only", "count"]);
+        input.skip_unset(&[
+            "reverse",
+            "previous",
+            "watch",
+            "leases",
+            "keys_only",
+            "count",
+            "initial",
+        ]);
         // A primary reads ranges strictly, which satisfies every level.
         let freshness = Freshness::parse(input)?;
         if let Some(key) = input.optional_key()? {
@@ -178,8 +190,14 @@ impl Parse for GetKeys {
             let kind = if input.flag("keys_only")? { GetKeys::KeysOnly } else { GetKeys::List };
             return Ok(kind(listing, Moment { at, freshness }));
         };
-        let range = input.range()?.unwrap_or_else(KeyRange::user_keys);
-        if !KeyRange::user_keys().covers(&range) {
+        let ranges = input.ranges()?;
+        if ranges.len() > MAX_PREFIXES {
+            return Err(invalid(
+                "prefix",
+                format!("a watch takes at most {MAX_PREFIXES} prefixes"),
+            ));
+        }
+        if !ranges.iter().all(|range| KeyRange::user_keys().covers(range)) {
             return Err(invalid("watch", "only users' keys can be watched by range"));
         }
         // A reconnecting browser repeats the original URL, so its header takes precedence.
@@ -190,7 +208,12 @@ impl Parse for GetKeys {
         let after = after
             .map_err(|_| invalid("after", "after must be a version from an earlier response"))?;
         let detail = detail(&watch, input.flag("previous")?)?;
-        Ok(GetKeys::Watch(RangeWatchRequest { range, after, detail, wait: wait(input)? }))
+        let (initial, wait) = (input.flag("initial")?, wait(input)?);
+        if initial && wait.is_some() {
+            let detail = "initial needs `Accept: text/event-stream`; before a long poll, list the keys and pass their version as after";
+            return Err(invalid("initial", detail));
+        }
+        Ok(GetKeys::Watch(RangeWatchRequest { ranges, after, initial, detail, wait }))
     }
 }
 

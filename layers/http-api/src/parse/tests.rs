@@ -64,6 +64,9 @@ fn ranges_take_any_bytes_under_any_spelling_of_their_names() {
         ("prefix=%fe%ff", range(b"\xfe\xff", b"\xff")),
         ("from=a+b&to=c%2Bd", range(b"a b", b"c+d")),
         ("limit=3&previous=false&watch=false", range(b"", b"\xff")),
+        ("prefix=a/&from=a/5&reverse", range(b"a/5", b"a0")),
+        ("prefix=a/&to=z", range(b"a/", b"a0")),
+        ("prefix=a/&from=b", range(b"a/", b"a/")),
         ("&from=x&", range(b"x", b"\xff")),
         ("t%6F=x&reverse=true", range(b"", b"x")),
     ] {
@@ -90,7 +93,11 @@ fn parameters_that_would_be_ignored_are_refused() {
         ("watch&reverse=true", "reverse"),
         ("after=1", "after"),
         ("from=a&%66rom=b", "from"),
-        ("prefix=a&from=b", "prefix"),
+        ("prefix=a&prefix=b", "prefix"),
+        ("prefix=a&from=ac&to=ab", "to"),
+        ("watch&initial", "initial"),
+        ("initial", "initial"),
+        ("count=", "count"),
         ("from=b&to=a", "to"),
     ] {
         assert_eq!(refused::<GetKeys>(&format!("GET /v1/keys?{query}"), &[]), field);

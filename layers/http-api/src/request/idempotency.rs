@@ -25,6 +25,15 @@ impl IdempotencyKey {
         Ok(Some(IdempotencyKey { id, fingerprint: fingerprint(request)? }))
     }
 
+    /// Adds an option to the fingerprint. That of a request without the option stays the same.
+    pub(crate) fn with_option(key: Option<Self>, name: &str, is_set: bool) -> Option<Self> {
+        let mut key = key?;
+        if is_set {
+            key.fingerprint = hex::encode(Sha256::digest(key.fingerprint + name));
+        }
+        Some(key)
+    }
+
     /// Takes the id out of a one-shot transaction, so that the fingerprint is the same wherever the id was sent.
     pub(crate) fn of_transaction(
         request: &mut TransactionRequest,

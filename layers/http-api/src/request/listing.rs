@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use plinth_api::gateway::within_prefix;
 use plinth_data::errors::invalid;
 use plinth_service::Failure;
 use plinth_types::{KEY_LIMIT, Key, KeyRange, LARGE_VALUE_LIMIT, SYSTEM_KEYSPACE, Version};
@@ -87,8 +88,15 @@ pub(crate) fn max_bytes(rows: usize) -> usize {
     rows.saturating_mul(row).min(ANSWER_BYTES + row)
 }
 
-/// Returns the range between two bounds, which default to the ends of the user key space.
-pub(crate) fn range_of(from: Option<Key>, to: Option<Key>) -> KeyRange {
+/// Returns the range between two bounds, which default to the ends of the prefix or of the user key space. Bounds in the
+/// wrong order stay so, and are refused later.
+pub(crate) fn bounded(prefix: Option<Key>, from: Option<Key>, to: Option<Key>) -> KeyRange {
+    let is_inverted = matches!((&from, &to), (Some(from), Some(to)) if to < from);
+    if let Some(prefix) = prefix
+        && !is_inverted
+    {
+        return within_prefix(&prefix, from, to);
+    }
     KeyRange {
         from: from.unwrap_or_default(),
         to: Some(to.unwrap_or(Key::from_static(SYSTEM_KEYSPACE))),

@@ -3,7 +3,7 @@
 use plinth_access::activity::{Access, Subject};
 use plinth_api::ErrorCode;
 use plinth_api::gateway::{
-    Action, Change, Checking, Comparison, Operand, Operating, Reading, Setting,
+    Action, Change, Checking, Comparison, Operand, Operating, Reading, Setting, Stamping,
 };
 use plinth_api::leases::KeyLease;
 use plinth_data::FirstRead;
@@ -13,7 +13,7 @@ use plinth_service::Failure;
 use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT};
 
 use super::condition::Expected;
-use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, max_bytes, range_of};
+use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, bounded, max_bytes};
 
 /// The limit on the checks, reads and mutations of one request.
 const PARTS: usize = 10_000;
@@ -44,6 +44,8 @@ pub(crate) struct Plan {
     pub(crate) actions: Vec<Action>,
     /// True if the request has a versionstamp without an offset.
     pub(crate) lacks_offset: bool,
+    /// True if the response reports the effect of each mutation.
+    pub(crate) returning: bool,
 }
 
 impl Plan {
@@ -105,17 +107,18 @@ impl Plan {
 
         let lacks_offset = changes.iter().any(|change| match change {
             Change::SetVersionstampedKey(stamping) | Change::SetVersionstampedValue(stamping) => {
-                stamping.offset.is_none()
+                stamping.offset.is_none() && !stamping.text
             }
             _ => false,
         });
         let actions = changes.into_iter().map(Action::from).collect();
-        Ok(Plan { checks, reads: Vec::new(), actions, lacks_offset })
+        Ok(Plan { checks, reads: Vec::new(), actions, lacks_offset, returning: false })
     }
 
     /// Returns a plan with one mutation, applied only if `checks` hold.
     pub(crate) fn write(checks: Vec<(Key, Expected)>, action: Action) -> Plan {
-        Plan { checks, reads: Vec::new(), actions: vec![action], lacks_offset: false }
+        let actions = vec![action];
+        Plan { checks, reads: Vec::new(), actions, lacks_offset: false, returning: false }
     }
 
     /// Returns true if any mutation is an atomic operation.
@@ -134,10 +137,22 @@ impl Plan {
     pub(crate) fn read_ranges(&self) -> impl Iterator<Item = KeyRange> {
         let checks = self.checks.iter().map(|(key, _)| KeyRange::single(key));
         let probed = probed_keys(&self.actions).map(KeyRange::single);
-        checks.chain(probed).chain(self.reads.iter().map(|read| match read {
-            ReadSpec::Key(key) => KeyRange::single(key),
-            ReadSpec::Range { range, .. } => range.clone(),
+        let returned = self.actions.iter().filter(move |action| self.reads_before(action));
+        checks.chain(probed).chain(returned.map(changed)).chain(self.reads.iter().map(|read| {
+            match read {
+                ReadSpec::Key(key) => KeyRange::single(key),
+                ReadSpec::Range { range, .. } => range.clone(),
+            }
         }))
+    }
+
+    /// Returns true if the keys of a mutation are read, for its result or to keep a lease.
+    fn reads_before(&self, action: &Action) -> bool {
+        match action {
+            Action::SetLeased(.., KeyLease::Kept) => true,
+            Action::StampedKey(..) | Action::StampedTextKey(..) => false,
+            _ => self.returning,
+        }
     }
 
     /// Returns every range that the mutations can change.
@@ -147,13 +162,9 @@ impl Plan {
 
     /// Returns the mutations and the reads, as `/v1/top` counts them.
     pub(crate) fn accesses(&self) -> impl Iterator<Item = (Access, Subject)> {
-        let writes = self.actions.iter().map(|action| match action {
-            Action::Set(key, _)
-            | Action::SetLeased(key, ..)
-            | Action::Clear(key)
-            | Action::Atomic(key, ..)
-            | Action::StampedValue(key, ..) => Subject::key(key),
-            Action::StampedKey(..) | Action::ClearRange(_) => Subject::range(&changed(action)),
+        let writes = self.actions.iter().map(|action| match written_key(action) {
+            Some(key) => Subject::key(key),
+            None => Subject::range(&changed(action)),
         });
         let reads = self.reads.iter().map(|read| match read {
             ReadSpec::Key(key) => Subject::key(key),
@@ -180,7 +191,7 @@ impl Plan {
             && self.reads.iter().all(|read| read.key().is_some());
         let is_checked =
             reads_keys && !self.actions.is_empty() && !has_lease && !self.has_atomics();
-        if is_checked { FirstRead::Cached } else { FirstRead::Latest }
+        if is_checked && !self.returning { FirstRead::Cached } else { FirstRead::Latest }
     }
 }
 
@@ -210,6 +221,14 @@ fn fault_of(change: &Change) -> Option<&'static str> {
         Change::Set(Setting { ttl: Some(_), lease: Some(_), .. }) => {
             Some("give either ttl or lease")
         }
+        Change::Set(Setting { keep_lease: true, ttl, lease, .. })
+            if ttl.is_some() || lease.is_some() =>
+        {
+            Some("keep_lease excludes ttl and lease")
+        }
+        Change::SetVersionstampedValue(Stamping { text: true, .. }) => {
+            Some("text applies only to set_versionstamped_key")
+        }
         Change::Add(Operating { operand: Operand::Text(_), .. })
         | Change::Min(Operating { operand: Operand::Text(_), .. })
         | Change::Max(Operating { operand: Operand::Text(_), .. })
@@ -233,21 +252,27 @@ fn read_spec(read: Reading, field: &str) -> Result<ReadSpec, Failure> {
         }
         return Ok(ReadSpec::Key(key));
     }
-    let range = match (prefix, from, to) {
-        (Some(prefix), None, None) => KeyRange::of_prefix(&prefix),
-        (None, None, None) => {
-            return Err(invalid(field, format!("{field}: name a key, a prefix, or from and to")));
-        }
-        (None, from, to) => range_of(from, to),
-        (Some(_), _, _) => {
-            return Err(invalid(field, format!("{field}: give either a prefix, or from and to")));
-        }
-    };
+    if prefix.is_none() && from.is_none() && to.is_none() {
+        return Err(invalid(field, format!("{field}: name a key, a prefix, or from and to")));
+    }
+    let range = bounded(prefix, from, to);
     let limit = limit.unwrap_or(DEFAULT_ROWS);
     if !(1..=MAX_ROWS).contains(&limit) {
         return Err(invalid(field, format!("{field}: limit must be 1 to {MAX_ROWS}, not {limit}")));
     }
     Ok(ReadSpec::Range { range, limit, reverse })
+}
+
+/// Returns the key of a mutation, unless it has a range or its key is not known before the commit.
+pub(crate) fn written_key(action: &Action) -> Option<&Key> {
+    match action {
+        Action::Set(key, _)
+        | Action::SetLeased(key, ..)
+        | Action::Clear(key)
+        | Action::Atomic(key, ..)
+        | Action::StampedValue(key, ..) => Some(key),
+        Action::StampedKey(..) | Action::StampedTextKey(..) | Action::ClearRange(_) => None,
+    }
 }
 
 fn changed(action: &Action) -> KeyRange {
@@ -258,7 +283,7 @@ fn changed(action: &Action) -> KeyRange {
         | Action::Atomic(key, _, _)
         | Action::StampedValue(key, _, _) => KeyRange::single(key),
         // The stamp may be any bytes, and only what stands before it is known.
-        Action::StampedKey(key, offset, _) => {
+        Action::StampedKey(key, offset, _) | Action::StampedTextKey(key, offset, _) => {
             let before = key.as_bytes().get(..*offset).unwrap_or(key.as_bytes());
             KeyRange::of_prefix(&Key::from(before))
         }
@@ -272,6 +297,7 @@ fn size(action: &Action) -> usize {
         | Action::SetLeased(key, value, _)
         | Action::Atomic(key, _, value)
         | Action::StampedKey(key, _, value)
+        | Action::StampedTextKey(key, _, value)
         | Action::StampedValue(key, value, _) => key.0.len() + value.0.len(),
         Action::Clear(key) => key.0.len(),
         Action::ClearRange(range) => {
@@ -303,7 +329,6 @@ mod tests {
             "{}",
             r#"{"key": "a", "from": "b"}"#,
             r#"{"key": "a", "limit": 1}"#,
-            r#"{"prefix": "a", "to": "b"}"#,
             r#"{"from": "a", "limit": 0}"#,
             r#"{"from": "a", "limit": 10001}"#,
         ] {

@@ -43,6 +43,12 @@ impl Precheck for KeyRange {
     }
 }
 
+impl Precheck for [KeyRange] {
+    fn precheck(&self) -> Result<(), Failure> {
+        self.iter().try_for_each(KeyRange::precheck)
+    }
+}
+
 impl Precheck for Plan {
     fn precheck(&self) -> Result<(), Failure> {
         self.read_ranges().chain(self.write_ranges()).try_for_each(|range| range.precheck())?;

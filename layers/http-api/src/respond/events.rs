@@ -8,11 +8,12 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use plinth_api::ErrorCode;
-use plinth_api::gateway::{RangeChanges, WatchEvent, WatchedChange};
+use plinth_api::gateway::{Page, RangeChanges, WatchEvent, WatchedChange};
 use plinth_data::memory::{Outgoing, Reservation};
-use plinth_data::watch::{Fragment, RangeWatch};
+use plinth_data::watch::{Fragment, MergedWatch};
 use plinth_service::Failure;
 use plinth_types::{VALUE_LIMIT, Version};
 use serde::Serialize;
@@ -24,7 +25,7 @@ use crate::execute::reads::{EventBuffer, Pieces};
 /// How long each wait for a key's next value lasts.
 const KEY_POLL: Duration = Duration::from_secs(30);
 /// The pause after a retryable error.
-const RETRY: Duration = Duration::from_millis(500);
+pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// The longest silence on a stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Bytes of changes encoded at a time. Only these are held for one connection alone, however large a commit is.
@@ -120,17 +121,36 @@ fn with_keep_alive(events: impl Stream<Item = Bytes>) -> impl Stream<Item = io::
     }
 }
 
+/// The pages of the watched keys at the watch's first version. A page that fails is read again.
+pub(crate) type InitialPages = BoxStream<'static, Result<(Page, Reservation), Failure>>;
+
 /// Streams the changes of a range as one event per version. The event's id is the version, so a client that resumes
 /// from it misses and repeats nothing.
+///
+/// The `initial` pages come first. They have no id, so a client that is cut off among them begins again.
 pub(crate) async fn changes(
-    mut watch: RangeWatch,
+    mut watch: MergedWatch,
     mut buffer: EventBuffer,
+    initial: Option<InitialPages>,
 ) -> Result<Response, Failure> {
     let mut contact = watch.contact();
     // The first wait returns at once, because a client that is cut off before any change needs an id to resume from.
-    let mut ready = opened(watch.wait(Duration::ZERO).await)?;
+    let mut ready = Ok(true);
+    if initial.is_none() {
+        ready = opened(watch.wait(Duration::ZERO).await)?;
+    }
     Ok(event_stream(|outgoing| {
         async_stream::stream! {
+            if let Some(mut pages) = initial {
+                while let Some(page) = pages.next().await {
+                    let is_final = matches!(&page, Err(failure) if !failure.0.is_transient());
+                    yield Ok(initial_event(&outgoing, page));
+                    if is_final {
+                        return;
+                    }
+                }
+                yield Ok(marker("synced", watch.version()));
+            }
             loop {
                 match ready {
                     Ok(true) => {}
@@ -183,6 +203,20 @@ pub(crate) async fn changes(
     }))
 }
 
+fn initial_event(outgoing: &Arc<Outgoing>, page: Result<(Page, Reservation), Failure>) -> Bytes {
+    match page {
+        Ok((page, reservation)) => outgoing.attach(named("keys", &page), reservation),
+        Err(Failure(problem)) if problem.is_transient() => named("unavailable", &problem),
+        Err(Failure(problem)) => named("problem", &problem),
+    }
+}
+
+/// Encodes an event that only names a position.
+fn marker(name: &str, version: Version) -> Bytes {
+    let data = json(&RangeChanges { changes: Vec::new(), version });
+    format!("event: {name}\nid: {version}\ndata: {data}\n\n").into()
+}
+
 /// Returns the response to a long poll, whose body is a `RangeChanges`. `reservation` covers the changes and one piece.
 pub(crate) fn in_pieces(
     mut pieces: Pieces,
@@ -217,13 +251,11 @@ where
 }
 
 /// Encodes an event without changes: `progress`, or `unavailable` if the stream cannot keep up with the cluster.
-fn position(watch: &RangeWatch, unavailable: Option<String>) -> Bytes {
+fn position(watch: &MergedWatch, unavailable: Option<String>) -> Bytes {
+    let Some(unavailable) = &unavailable else { return marker("progress", watch.version()) };
     let position = &RangeChanges { changes: Vec::new(), version: watch.version() };
-    let (kind, data) = match &unavailable {
-        None => ("progress", json(position)),
-        Some(unavailable) => ("unavailable", json(&Unavailable { position, unavailable })),
-    };
-    format!("event: {kind}\nid: {}\ndata: {data}\n\n", position.version).into()
+    let data = json(&Unavailable { position, unavailable });
+    format!("event: unavailable\nid: {}\ndata: {data}\n\n", position.version).into()
 }
 
 /// Encodes part of an event whose data is a `RangeChanges`. `is_first` tracks whether the next fragment begins one.

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::{FutureExt as _, StreamExt as _};
 use http::{HeaderName, HeaderValue};
 use plinth_access::tenant::Tenant;
-use plinth_api::gateway::{KeyAnswer, Written};
+use plinth_api::gateway::{KeyAnswer, ReadResult, TransactionAnswer, Written};
 use plinth_api::{Answered, ErrorCode, HEADER_SERVED_BY, HEADER_VERSION};
 use plinth_data::errors::invalid;
 use plinth_data::memory::{Outgoing, Reservation};
@@ -78,8 +78,36 @@ fn decimal(counter: &Value) -> Result<Value, Failure> {
 }
 
 /// Returns the result of a write whose checks came from headers.
-pub(crate) fn written(result: Result<Written, Failure>) -> Result<Response, Failure> {
-    result.map(|written| json(written.version, written)).map_err(unmet)
+pub(crate) fn written(
+    result: Result<(Written, Option<Reservation>), Failure>,
+) -> Result<Response, Failure> {
+    let (written, reservation) = result.map_err(unmet)?;
+    let response = json(written.version, written);
+    Ok(match reservation {
+        Some(reservation) => until_sent(reservation, response),
+        None => response,
+    })
+}
+
+/// Returns the result of a transaction. The reads of a failed check count like those of a commit.
+pub(crate) fn transacted(
+    result: Result<TransactionAnswer, Failure>,
+    reservation: Reservation,
+) -> Result<Response, Failure> {
+    match result {
+        Ok(answer) => Ok(until_sent(reservation, json(answer.version, answer))),
+        Err(failure) if failure.0.reads.is_empty() || reservation.is_empty() => {
+            reservation.tenant().charge(failure.0.reads.iter().map(ReadResult::size).sum());
+            Err(failure)
+        }
+        Err(failure) => {
+            // The server would encode a `Failure` again to add the request's id, outside the budget.
+            // That id is also in a header.
+            let mut response = failure.into_response();
+            response.extensions_mut().remove::<Failure>();
+            Ok(until_sent(reservation, response))
+        }
+    }
 }
 
 /// Reports a failed check as the 412 that HTTP specifies for a conditional header.

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::forward::ON_BEHALF_OF;
 use crate::execute::interactive::Interactive;
-use crate::parse::IDEMPOTENCY_KEY;
+use crate::parse::{GetKeys, IDEMPOTENCY_KEY, Parsed};
 use crate::request::{IdempotencyKey, Plan, Precheck, outcome_unknown};
 use crate::state::HttpGateway;
 
@@ -72,6 +72,21 @@ impl FromRequestParts<HttpGateway> for Readmission {
         let mut parts = parts.clone();
         parts.headers.remove(CONTENT_LENGTH);
         Ok(Readmission { gateway: gateway.clone(), parts })
+    }
+}
+
+/// The request for `GET /v1/keys`, with a [`Readmission`] if it is a watch that lists its keys first.
+pub(super) struct KeysRequest(pub(super) GetKeys, pub(super) Option<Readmission>);
+
+impl FromRequestParts<HttpGateway> for KeysRequest {
+    type Rejection = Failure;
+    async fn from_request_parts(parts: &mut Parts, gateway: &HttpGateway) -> Result<Self, Failure> {
+        let Parsed(request) = Parsed::<GetKeys>::from_request_parts(parts, gateway).await?;
+        let mut readmission = None;
+        if matches!(&request, GetKeys::Watch(watch) if watch.initial) {
+            readmission = Some(Readmission::from_request_parts(parts, gateway).await?);
+        }
+        Ok(KeysRequest(request, readmission))
     }
 }
 

@@ -72,7 +72,7 @@ fn split_watch(get: &mut Operation) -> Operation {
     get.parameters.iter_mut().for_each(|all| all.retain(|parameter| !is_for_watch(parameter)));
     watch.parameters.iter_mut().for_each(|all| {
         all.retain(|parameter| match parameter {
-            RefOr::T(parameter) => !["consistency", "as"].contains(&parameter.name.as_str()),
+            RefOr::T(parameter) => !["consistency", "as", "at"].contains(&parameter.name.as_str()),
             RefOr::Ref(_) => true,
         });
     });

@@ -1,6 +1,5 @@
 //! Routes for interactive transactions.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 
 use axum::response::{IntoResponse as _, Response};
@@ -13,7 +12,6 @@ use plinth_api::{ErrorCode, Nothing};
 use plinth_data::errors::invalid;
 use plinth_service::{Answer, Body, Fails as _, Failure, Json, Routes};
 use serde::Serialize;
-use serde::de::IgnoredAny;
 use utoipa_axum::routes;
 
 use super::admission::{Admitted, Ending};
@@ -44,12 +42,11 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
                 .fails(ENDED)
                 .fails(&[ErrorCode::KeyNotFound, ErrorCode::PreconditionFailed]),
         )
-        .user(
-            routes!(operate)
-                .fails(READ)
-                .fails(ENDED)
-                .fails(&[ErrorCode::NotFound, ErrorCode::Unsatisfiable]),
-        )
+        .user(routes!(operate).fails(READ).fails(ENDED).fails(&[
+            ErrorCode::NotFound,
+            ErrorCode::KeyNotFound,
+            ErrorCode::Unsatisfiable,
+        ]))
         .user(
             routes!(commit)
                 .fails(READ)
@@ -125,14 +122,7 @@ async fn run_step(
     post, path = "/v1/transactions/begin", operation_id = "begin_transaction", tag = "transactions",
     responses((status = 200, body = Begun))
 )]
-async fn begin(admitted: Admitted, _: Parsed<()>, Body(body): Body) -> Answer<Begun> {
-    // Clients send `{}`, `null` and the like. Mutations, however, would be acknowledged and dropped.
-    let fields: BTreeMap<String, IgnoredAny> = serde_json::from_slice(&body).unwrap_or_default();
-    if let Some(field) = fields.keys().next() {
-        let detail = "this request takes no fields: send reads and mutations to /v1/transactions/{id}/operations";
-        return Err(invalid(field, detail));
-    }
-
+async fn begin(admitted: Admitted, _: Parsed<()>, _: NoBody) -> Answer<Begun> {
     admitted.interactive(&()).await?.begin().map(Json)
 }
 
@@ -147,6 +137,7 @@ async fn begin(admitted: Admitted, _: Parsed<()>, Body(body): Body) -> Answer<Be
 async fn get_in(
     admitted: Admitted,
     Parsed(request): Parsed<InSession<SessionRead>>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     let InSession(envelope, SessionRead(step, format)) = request;
     run_step(admitted, envelope, step, format, StepBody::Empty).await
@@ -162,8 +153,9 @@ async fn get_in(
 async fn get_keys_in(
     admitted: Admitted,
     request: Parsed<InSession<SessionRead>>,
+    body: NoBody,
 ) -> Result<Response, Failure> {
-    get_in(admitted, request).await
+    get_in(admitted, request, body).await
 }
 
 /// Writes a key in the transaction.
@@ -213,6 +205,12 @@ async fn delete_in(
 ) -> Result<Response, Failure> {
     let InSession(envelope, delete) = request;
     let step = match delete {
+        Delete::Apply(plan, _) if plan.returning => {
+            return Err(invalid(
+                "returning",
+                "in an interactive transaction, read the keys instead",
+            ));
+        }
         // Only the commit takes effect, so only its idempotency key matters.
         Delete::Apply(plan, _) => Step::Apply(plan),
         Delete::DryRun(range) => Step::Preview(range),
@@ -309,6 +307,7 @@ async fn commit(
 async fn abort(
     Ending(admitted): Ending,
     Parsed(request): Parsed<InSession<()>>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     let envelope = request.0;
     let transactions = admitted.interactive(envelope.id.as_str()).await?;

@@ -10,19 +10,26 @@ use plinth_data::view::Moment;
 use plinth_service::{Answer, Body, Fails as _, Failure, Json, Routes};
 use utoipa_axum::routes;
 
-use super::admission::Admitted;
+use super::admission::{Admitted, KeysRequest};
 use super::codes::{COMMIT, ONCE, READ};
 use super::document::Listed;
 use super::watches;
 use crate::execute::{leased_keys, reads, writes};
-use crate::parse::documented::{DeleteQuery, GetQuery, KeyQuery, ListQuery, PutQuery};
+use crate::parse::documented::{
+    DeleteQuery, GetQuery, KeyQuery, ListQuery, PutQuery, ReturningQuery,
+};
 use crate::parse::{Atomic, Delete, GetKey, GetKeys, KeyRead, NoBody, Parsed, Put};
 use crate::request::{IdempotencyKey, Plan};
 use crate::respond;
 use crate::state::HttpGateway;
 
 pub(crate) fn routes() -> Routes<HttpGateway> {
-    let absent = &[ErrorCode::PreconditionFailed, ErrorCode::NotFound, ErrorCode::Unsatisfiable];
+    let absent = &[
+        ErrorCode::PreconditionFailed,
+        ErrorCode::NotFound,
+        ErrorCode::KeyNotFound,
+        ErrorCode::Unsatisfiable,
+    ];
     Routes::new()
         .user(routes!(get_key).fails(READ).fails(&[
             ErrorCode::PreconditionFailed,
@@ -58,7 +65,11 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         (status = 200, description = "The key's value", content((KeyAnswer = "application/json"), (String = "application/octet-stream"))),
     )
 )]
-async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<Response, Failure> {
+async fn get_key(
+    admitted: Admitted,
+    Parsed(request): Parsed<GetKey>,
+    _: NoBody,
+) -> Result<Response, Failure> {
     match request {
         GetKey::Read(KeyRead { key, freshness, at, format }) => {
             let request = async {
@@ -77,7 +88,7 @@ async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<
 /// Reads a range of keys, a page at a time.
 ///
 /// Pass `cursor` to read the next page at the same version. With `watch`, returns
-/// the committed changes of the range in order.
+/// the committed changes of one or more ranges in order.
 #[utoipa::path(
     get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", params(ListQuery),
     responses((status = 200, description = "A page of the range, or the value if `key_b64` names one key",
@@ -86,10 +97,11 @@ async fn get_key(admitted: Admitted, Parsed(request): Parsed<GetKey>) -> Result<
 )]
 async fn get_keys(
     admitted: Admitted,
-    Parsed(request): Parsed<GetKeys>,
+    KeysRequest(request, readmission): KeysRequest,
+    body: NoBody,
 ) -> Result<Response, Failure> {
     match request {
-        GetKeys::Read(read) => get_key(admitted, Parsed(GetKey::Read(read))).await,
+        GetKeys::Read(read) => get_key(admitted, Parsed(GetKey::Read(read)), body).await,
         GetKeys::List(listing, moment) => {
             let request = async {
                 let scoped = admitted.authenticate(&listing.range).await?;
@@ -124,7 +136,7 @@ async fn get_keys(
             };
             admitted.observe("list", pin!(request)).await
         }
-        GetKeys::Watch(watch) => Box::pin(watches::range(&admitted, watch)).await,
+        GetKeys::Watch(watch) => Box::pin(watches::range(&admitted, readmission, watch)).await,
     }
 }
 
@@ -132,7 +144,7 @@ async fn get_keys(
 #[utoipa::path(
     put, path = "/v1/keys/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "The key, percent-encoded"), PutQuery,
+        ("key" = String, Path, description = "The key, percent-encoded"), PutQuery, ReturningQuery,
         ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
         ("If-None-Match" = Option<String>, Header, description = "Apply the request only if the key has none of these ETags, or with `*` if it does not exist"),
         ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
@@ -169,7 +181,7 @@ async fn write(
 #[utoipa::path(
     put, path = "/v1/keys", tag = "keys",
     params(
-        PutQuery,
+        PutQuery, ReturningQuery,
         ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
         ("If-None-Match" = Option<String>, Header, description = "Apply the request only if the key has none of these ETags, or with `*` if it does not exist"),
         ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
@@ -189,7 +201,7 @@ async fn put_key_b64(
 #[utoipa::path(
     delete, path = "/v1/keys/{*key}", tag = "keys",
     params(
-        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery,
+        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery, ReturningQuery,
         ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
         ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
     ),
@@ -207,7 +219,7 @@ async fn delete_key(
 #[utoipa::path(
     delete, path = "/v1/keys", tag = "keys",
     params(
-        DeleteQuery,
+        DeleteQuery, ReturningQuery,
         ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
     ),
     responses((status = 200, description = "The committed deletion, or the result of a dry run", body = Deletion))
@@ -233,7 +245,7 @@ async fn delete_keys(
 #[utoipa::path(
     post, path = "/v1/keys/{*key}", operation_id = "atomic_operation", tag = "keys",
     params(
-        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery,
+        ("key" = String, Path, description = "The key, percent-encoded"), KeyQuery, ReturningQuery,
         ("If-Match" = Option<String>, Header, description = "Apply the request only if the key has one of these ETags, or with `*` if it exists"),
         ("If-None-Match" = Option<String>, Header, description = "Apply the request only if the key has none of these ETags, or with `*` if it does not exist"),
         ("Idempotency-Key" = Option<String>, Header, description = "Requests with the same idempotency key take effect only once"),
@@ -260,7 +272,7 @@ async fn atomic(
     get, path = "/v1/read_version", tag = "keys",
     responses((status = 200, body = ReadVersionAnswer))
 )]
-async fn read_version(admitted: Admitted, _: Parsed<()>) -> Answer<ReadVersionAnswer> {
+async fn read_version(admitted: Admitted, _: Parsed<()>, _: NoBody) -> Answer<ReadVersionAnswer> {
     let request = async {
         let version = admitted.authenticate(&()).await?.read_version().await?;
         Ok(Json(ReadVersionAnswer { version }))

@@ -9,7 +9,7 @@ use plinth_data::lease_list;
 use plinth_data::lease_query::LeaseQuery;
 use plinth_data::lease_requests::{renew_lease, show_lease};
 use plinth_data::leases::revoke_lease;
-use plinth_service::{Answer, Fails as _, Failure, Json, Path, Routes};
+use plinth_service::{Answer, Fails as _, Failure, Json, NoBody, Path, Routes};
 use utoipa_axum::routes;
 
 use super::admission::{Admitted, Renewing};
@@ -51,7 +51,11 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         ("cursor" = Option<String>, Query, description = "The `cursor` of the previous page."),
     ),
     responses((status = 200, description = "A page of leases.", body = LeaseList)))]
-async fn list(admitted: Admitted, Parsed(query): Parsed<LeaseQuery>) -> Result<Response, Failure> {
+async fn list(
+    admitted: Admitted,
+    Parsed(query): Parsed<LeaseQuery>,
+    _: NoBody,
+) -> Result<Response, Failure> {
     let scoped = admitted.authenticate(&()).await?;
     let (page, reservation) = Box::pin(lease_list::list(&scoped, &query)).await?;
     Ok(respond::until_sent(reservation, respond::json(page.version, page)))
@@ -82,6 +86,7 @@ async fn renew(
     Renewing(admitted): Renewing,
     Path(id): Path<String>,
     _: Parsed<()>,
+    _: NoBody,
 ) -> Answer<LeaseAnswer> {
     let id = parsed(&id)?;
     let request = async { renew_lease(&admitted.authenticate(&()).await?, id).await.map(Json) };
@@ -98,6 +103,7 @@ async fn lease(
     admitted: Admitted,
     Path(id): Path<String>,
     Parsed(GetLease { after, at }): Parsed<GetLease>,
+    _: NoBody,
 ) -> Answer<LeaseStatus> {
     let id = parsed(&id)?;
     let request =
@@ -110,7 +116,12 @@ async fn lease(
 #[utoipa::path(delete, path = "/v1/leases/{lease}", operation_id = "revoke_lease", tag = "leases",
     params(("lease" = LeaseId, Path, description = "The lease's id")),
     responses((status = 200, description = "The lease has ended", body = Nothing)))]
-async fn revoke(admitted: Admitted, Path(id): Path<String>, _: Parsed<()>) -> Answer<Nothing> {
+async fn revoke(
+    admitted: Admitted,
+    Path(id): Path<String>,
+    _: Parsed<()>,
+    _: NoBody,
+) -> Answer<Nothing> {
     let id = parsed(&id)?;
     let request = async {
         revoke_lease(&admitted.authenticate(&()).await?, id).await?;

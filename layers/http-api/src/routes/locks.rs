@@ -18,7 +18,7 @@ use plinth_api::{ErrorCode, Retry};
 use plinth_data::lease_requests::renew_lease;
 use plinth_data::locks::claim::LockClaim;
 use plinth_data::locks::status::read_lock;
-use plinth_service::{Fails as _, Failure, Json, LongPoll, Routes};
+use plinth_service::{Fails as _, Failure, Json, LongPoll, NoBody, Routes};
 use plinth_types::Key;
 use tokio::time::{Instant, sleep, timeout_at};
 use utoipa_axum::routes;
@@ -54,6 +54,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
     params(
         ("name" = String, Path, description = "The lock's name, percent-encoded"),
         ("wait" = Option<String>, Query, description = "The maximum time to wait, such as `500ms`; at most `30s`. The request never waits for more than a third of the lease's TTL."),
+        ("if_free" = Option<bool>, Query, description = "Fail at once if the lock is taken, without joining its queue. Excludes `wait`."),
     ),
     request_body = AcquireLock,
     responses((status = 200, description = "The lease holds the lock", body = AcquiredLock)))]
@@ -63,7 +64,7 @@ async fn acquire(
     Parsed(head): Parsed<PostLock>,
     Json(request): Json<AcquireLock>,
 ) -> Result<Response, Failure> {
-    let claim = LockClaim::new(head.name, request)?;
+    let claim = LockClaim::new(head.name, request)?.only_if_free(head.if_free);
     let began = Instant::now();
     let (mut progress, mut wait) = first_step(admitted, &claim, head.wait).await?;
     if matches!(&progress, Progress::Waits(wake_up) if wake_up.is_throttled) {
@@ -85,6 +86,7 @@ async fn acquire(
     params(
         ("name_b64" = String, Query, description = "The lock's name in base64"),
         ("wait" = Option<String>, Query, description = "The maximum time to wait, such as `500ms`; at most `30s`. The request never waits for more than a third of the lease's TTL."),
+        ("if_free" = Option<bool>, Query, description = "Fail at once if the lock is taken, without joining its queue. Excludes `wait`."),
     ),
     request_body = AcquireLock,
     responses((status = 200, description = "The lease holds the lock", body = AcquiredLock)))]
@@ -156,6 +158,8 @@ async fn wait_for_turn(
             "the key {name} exists without a lease, so this lock stays taken until that key is deleted; delete it, or choose another name"
         );
         Failure::new(ErrorCode::CheckFailed, detail).with(OCCUPIED_BY, name.to_string())
+    } else if claim.is_only_trying() {
+        Failure::new(ErrorCode::CheckFailed, format!("the lock {name} is taken"))
     } else {
         let detail = format!("the lock {name} is taken; repeat the request to keep waiting");
         Failure::new(ErrorCode::CheckFailed, detail)
@@ -175,6 +179,7 @@ async fn status(
     admitted: Admitted,
     readmission: Readmission,
     Parsed(request): Parsed<GetLock>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     let GetLock { name, is_stream } = request;
     if !is_stream {
@@ -197,8 +202,9 @@ async fn status_b64(
     admitted: Admitted,
     readmission: Readmission,
     request: Parsed<GetLock>,
+    body: NoBody,
 ) -> Result<Response, Failure> {
-    status(admitted, readmission, request).await
+    status(admitted, readmission, request, body).await
 }
 
 /// Makes the first read of a stream. The outer error refuses the request, and the inner one becomes the first event.

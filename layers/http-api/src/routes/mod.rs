@@ -2,6 +2,7 @@
 
 mod admin;
 mod admission;
+mod application;
 mod codes;
 mod document;
 mod etcd_endpoint;
@@ -17,6 +18,7 @@ mod watches;
 
 use plinth_service::{Routes, SharedRoutes};
 
+pub use self::application::application_document;
 use super::state::HttpGateway;
 
 /// The routes of the public API.
@@ -37,6 +39,7 @@ fn routes() -> Routes<HttpGateway> {
         .merge(locks::routes())
         .merge(admin::routes())
         .merge(etcd_endpoint::routes())
+        .merge(application::routes())
         .merge(rejoined::routes())
         .merge(page::routes())
         .document(document::with_suffixes)

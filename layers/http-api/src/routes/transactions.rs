@@ -20,6 +20,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
     Routes::new().user(routes!(transact).fails(READ).fails(COMMIT).fails(ONCE).fails(&[
         ErrorCode::CheckFailed,
         ErrorCode::NotFound,
+        ErrorCode::KeyNotFound,
         ErrorCode::Unsatisfiable,
     ]))
 }
@@ -37,6 +38,7 @@ async fn transact(
 ) -> Result<Response, Failure> {
     let key = IdempotencyKey::of_transaction(&mut request, header.0.as_deref())?;
     let plan = Plan::new(request.checks, request.reads, request.mutations)?;
+    let plan = Plan { returning: request.returning, ..plan };
     let request = async {
         // Admission does not see an idempotency key in the body.
         let mut scoped =
@@ -48,8 +50,8 @@ async fn transact(
         let result = writes::transact(&scoped, &plan, key.as_ref()).await;
         scoped.finish_write();
 
-        let (answer, reservation) = result?;
-        Ok(respond::until_sent(reservation, respond::json(answer.version, answer)))
+        let (result, reservation) = result?;
+        respond::transacted(result, reservation)
     };
     admitted.observe("transaction", pin!(request)).await
 }

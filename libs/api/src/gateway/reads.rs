@@ -1,17 +1,16 @@
 //! The responses to reads and watches.
 
-use plinth_types::{Key, Value, ValueBytes, Version};
+use plinth_types::{Key, LeaseId, Value, ValueBytes, Version};
 use serde::{Deserialize, Serialize};
 
 /// The fields that describe a key besides its value. They are absent if the key does not exist, or if the reading
 /// transaction has written it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct KeyFields {
-    /// The version of the key's last change, which is also its ETag. Absent if that change preceded format level 7.
+    /// The version of the key's last change, which is also its ETag.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mod_version: Option<Version>,
-    /// The version that created the key. For a key from before format level 13, that of its last change before the
-    /// level was raised, if known.
+    /// The version that created the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub create_version: Option<Version>,
     /// The number of transactions that have written the key, from the one at `create_version` on.
@@ -139,6 +138,42 @@ impl ReadResult {
             }
         }
     }
+}
+
+/// The effect of one mutation. Each field is absent if it does not apply.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct MutationResult {
+    /// The key's value before the transaction, if it existed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ValueBytes>)]
+    pub previous: Option<Value>,
+    /// For arithmetic with a number, the counter after the transaction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counter: Option<i64>,
+    /// For a deletion, the number of its keys that existed before the transaction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<u64>,
+    /// For a write with `ttl`, the lease that was granted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseId>,
+}
+
+/// The first check of a transaction that does not hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct FailedCheck {
+    /// The check's position in the request, from 0.
+    pub index: usize,
+    /// The checked key.
+    pub key: Key,
+    /// True if the key exists.
+    pub exists: bool,
+    /// The key's value, unless it has more than 100,000 bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<ValueBytes>)]
+    pub value: Option<Value>,
+    /// The version of the key's last change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mod_version: Option<Version>,
 }
 
 /// An event from a watch of one key.

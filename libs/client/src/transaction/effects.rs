@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plinth_api::Problem;
-use plinth_api::commit_proxy::{StampPart, StampPlace};
+use plinth_api::commit_proxy::StampPlace;
 use plinth_api::storage::READ_BATCH_KEYS;
 use plinth_types::{AtomicOp, Key, KeyRange, Mutation, Version};
 
@@ -118,7 +118,7 @@ fn apply_all(
     mutations: &[Mutation],
     stamps: &[StampPlace],
 ) -> Result<Vec<(usize, AtomicOp)>, Box<Problem>> {
-    let in_keys = stamps.iter().filter(|stamp| stamp.part == StampPart::Key);
+    let in_keys = stamps.iter().filter(|stamp| stamp.part.is_key());
     let placeholders: BTreeSet<usize> = in_keys.map(|stamp| stamp.mutation as usize).collect();
 
     let mut substitutes = Vec::new();

@@ -198,12 +198,36 @@ impl Transaction {
         offset: usize,
         value: &Value,
     ) -> Result<(), ClientError> {
+        self.set_stamped_key(StampPart::Key, key, offset, value)
+    }
+
+    /// As [`Transaction::set_versionstamped_key`], but the versionstamp replaces 20 bytes, as
+    /// hexadecimal digits. The cluster must be at format level 28.
+    ///
+    /// # Errors
+    /// As [`Transaction::set_versionstamped_key`].
+    pub fn set_versionstamped_text_key(
+        &self,
+        key: &Key,
+        offset: usize,
+        value: &Value,
+    ) -> Result<(), ClientError> {
+        self.set_stamped_key(StampPart::TextKey, key, offset, value)
+    }
+
+    fn set_stamped_key(
+        &self,
+        part: StampPart,
+        key: &Key,
+        offset: usize,
+        value: &Value,
+    ) -> Result<(), ClientError> {
         self.state(|state| {
             state.may_write(key, value, LARGE_VALUE_LIMIT)?;
-            let place = state.stamp_place(StampPart::Key, key.as_bytes(), offset)?;
+            let place = state.stamp_place(part, key.as_bytes(), offset)?;
             let with = |byte: u8| {
                 let mut key = key.as_bytes().to_vec();
-                key.iter_mut().skip(offset).take(Versionstamp::LENGTH).for_each(|b| *b = byte);
+                key.iter_mut().skip(offset).take(part.width()).for_each(|b| *b = byte);
                 Key::from(key)
             };
             if !state.stamped_keys.insert((with(0), offset)) {
@@ -342,8 +366,7 @@ impl Transaction {
     /// mutation's key, if the commit completes that key. `visit` must not use the transaction.
     pub fn for_each_mutation(&self, mut visit: impl FnMut(&Mutation, Option<usize>)) {
         self.state(|state| {
-            let mut stamps =
-                state.stamps.iter().filter(|stamp| stamp.part == StampPart::Key).peekable();
+            let mut stamps = state.stamps.iter().filter(|stamp| stamp.part.is_key()).peekable();
             for (index, mutation) in state.mutations.iter().enumerate() {
                 let stamp = stamps.next_if(|stamp| stamp.mutation as usize == index);
                 visit(mutation, stamp.map(|stamp| stamp.offset as usize));
@@ -434,7 +457,7 @@ impl State {
         bytes: &[u8],
         offset: usize,
     ) -> Result<StampPlace, ClientError> {
-        let fits = offset.checked_add(Versionstamp::LENGTH).is_some_and(|end| end <= bytes.len());
+        let fits = offset.checked_add(part.width()).is_some_and(|end| end <= bytes.len());
         match (u32::try_from(self.mutations.len()), u32::try_from(offset)) {
             (Ok(mutation), Ok(offset)) if fits => Ok(StampPlace { mutation, part, offset }),
             _ => Err(ClientError::StampPlace),

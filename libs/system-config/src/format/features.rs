@@ -50,6 +50,8 @@ features! {
     AccountDeltas = 28, "faster changes among many users";
     /// Gateways copy a running etcd and forward its calls, and the lease clock stands still meanwhile.
     Following = 28, "following an etcd";
+    /// Commit proxies write versionstamps as text.
+    TextStamps = 28, "a versionstamp as text";
 }
 
 /// The cluster's format level is too low for a feature.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use plinth_api::commit_proxy::StampPart;
 use plinth_api::gateway::{Action, ReadResult, Reading};
 use plinth_types::{AtomicOp, Key, VALUE_LIMIT, Value, Version, Versionstamp};
 
@@ -98,6 +99,10 @@ impl State {
             },
             Action::StampedKey(key, offset, value) => {
                 let key = Key::from(stamped(key.as_bytes(), offset, stamp));
+                self.0.insert(key, value);
+            }
+            Action::StampedTextKey(key, offset, value) => {
+                let key = Key::from(StampPart::TextKey.fill(key.as_bytes(), offset, stamp));
                 self.0.insert(key, value);
             }
             Action::StampedValue(key, value, offset) => {

@@ -138,7 +138,7 @@ impl Model {
         } else {
             expected.push(ErrorCode::CheckFailed);
             self.send(transaction(write), &expected).await.map(|(response, _)| {
-                let TransactionAnswer { version, versionstamp: stamp, mut reads } = response;
+                let TransactionAnswer { version, versionstamp: stamp, mut reads, .. } = response;
                 let rows = match reads.pop() {
                     Some(ReadResult::Range { items, .. }) => rows(items),
                     _ => Rows::new(),

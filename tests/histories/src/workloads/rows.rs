@@ -52,6 +52,7 @@ pub(super) fn stamped_key(before: &str, after: &[u8], value: &str) -> Change {
         key: Key::from(key),
         value: value.into(),
         offset: Some(offset),
+        text: false,
     })
 }
 

@@ -29,7 +29,12 @@ async fn run(user: User) {
             let number = user.number();
             let key = format!("{VALUES}{number:08}").as_str().into();
             let value = [b"at ".as_slice(), &[0; Versionstamp::LENGTH]].concat().into();
-            let value = Change::SetVersionstampedValue(Stamping { key, value, offset: Some(3) });
+            let value = Change::SetVersionstampedValue(Stamping {
+                key,
+                value,
+                offset: Some(3),
+                text: false,
+            });
             let entry = stamped_key(QUEUE, &[], &number.to_string());
             user.transact(Vec::new(), vec![entry, value]).await;
         }

@@ -108,6 +108,7 @@ fn ranges_limits_operations_and_stamps_are_replayed() {
         key: [b"q/".as_slice(), &[0; 10]].concat().into(),
         value: "x".into(),
         offset: Some(2),
+        text: false,
     });
     let writes =
         transaction(1, committed(20, 3), vec![step(vec![], vec![add(5), add(-2), stamped])]);

@@ -113,6 +113,7 @@ fn write(
                 value: record.value.clone(),
                 ttl,
                 lease,
+                keep_lease: false,
             })
         });
         let body = json!(TransactionRequest {

@@ -6,8 +6,8 @@ use super::table::{Row, rows};
 #[rustfmt::skip]
 const WITHOUT_KEYS: &[&str] = &[
     // The process and its pages.
-    "/", "/docs", "/livez", "/metrics", "/openapi.json", "/page", "/primary", "/readyz",
-    "/rejoined", "/version", "/v1/info", "/v1/link", "/v1/monitor", "/v1/scrape_targets",
+    "/", "/docs", "/livez", "/metrics", "/openapi", "/openapi.json", "/page", "/primary",
+    "/readyz", "/rejoined", "/version", "/v1/info", "/v1/link", "/v1/monitor", "/v1/scrape_targets",
     // The cluster and its activity.
     "/v1/check", "/v1/cluster", "/v1/config", "/v1/etcd", "/v1/events", "/v1/format_level",
     "/v1/gateway_activity", "/v1/layout", "/v1/members", "/v1/nodes", "/v1/processes",
