@@ -61,6 +61,9 @@ def before_call(context, case, kwargs):
         on_loopback(case.body.get("peers"))
     elif path.startswith("/v1/backup") and isinstance(case.body, dict):
         nowhere(case.body.get("location"))
+    elif path == "/v1/follow" and isinstance(case.body, dict) and isinstance(case.body.get("source"), dict):
+        # A gateway connects to these, and reads the files.
+        case.body["source"] = {"endpoints": ["http://127.0.0.1:1"]}
     elif path.endswith("/watch") and isinstance(case.query, dict):
         # A watch waits for 30 s if it is not told.
         case.query.setdefault("wait", "1ms")

@@ -73,9 +73,9 @@ async fn switch(bed: &Testbed, etcd: &Etcd, fault: Fault) {
         sleep(SECOND / 100).await;
     }
 
-    // The model's response to the fence takes a tenth of a second, so some faults follow the opening.
+    // The model's response to the fence takes a second, so some faults follow the opening.
     if !matches!(fault, Fault::Cancellation) {
-        sleep(SECOND / 100 * bed.below(15) as u32).await;
+        sleep(SECOND / 10 * bed.below(12) as u32).await;
     }
     match fault {
         Fault::None => {}

@@ -118,10 +118,12 @@ impl Etcd {
                 encode(&response)
             }
             "Alarm" => {
-                // A pause on either side lets a fault fall before and after the fence.
-                sleep(10 * POLL).await;
-                let response = self.alarm(&decode(body)?);
-                sleep(10 * POLL).await;
+                // The pause lets a fault fall between the fence and the opening.
+                let request: AlarmRequest = decode(body)?;
+                let response = self.alarm(&request);
+                if request.action() == AlarmAction::Activate {
+                    sleep(100 * POLL).await;
+                }
                 encode(&response)
             }
             "LeaseLeases" => {
