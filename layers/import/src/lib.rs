@@ -58,7 +58,7 @@
 //! | `backup/changed/etcd` | the summary of etcd's last changes |
 //! | `idempotency/undo/` | the steps that reverse the unfinished import of a prefix |
 //!
-//! This layer has no job: `plinth import` drives every step. `plinth_status` raises and lifts the
+//! This layer has no job: `plinth import` or the job of `plinth_follow` drives every step. `plinth_status` raises and lifts the
 //! fence, and derives the findings `import_unfinished` and `import_unfenced` from the row.
 //!
 //! # A batch of keys

@@ -1,4 +1,4 @@
-"""Moves a control plane from etcd to Plinth and back, with the commands of docs/etcd/migration.md."""
+"""Moves a control plane from etcd to Plinth and back, with the commands of docs/etcd/import.md."""
 
 import argparse
 import json
