@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
+use std::task::Poll;
 use std::time::Duration;
 
 use plinth_runtime::{EventLoop, Placement, Scope, ScopeGuard, allow_blocking};
@@ -127,6 +130,34 @@ async fn a_task_that_has_moved_is_still_aborted_and_its_panic_reported() {
         panic!("on purpose");
     }));
     assert_eq!(within(movable.failed()).await.task, "panicking");
+}
+
+#[tokio::test]
+async fn a_waker_from_before_a_move_still_wakes_the_task() {
+    let (_, [_, (movable, _guard)]) = scopes();
+    let (waits, is_waiting) = oneshot::channel();
+    let was_woken = Arc::new(AtomicBool::new(false));
+
+    let seen = Arc::clone(&was_woken);
+    let waiting = movable.spawn("waiting", async move {
+        let first = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let _permit = allow_blocking().await;
+
+        let mut unsent = Some((waits, first));
+        poll_fn(|_| {
+            if let Some((waits, first)) = unsent.take() {
+                waits.send(first).unwrap();
+                return Poll::Pending;
+            }
+            if seen.load(Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    });
+
+    let first = within(is_waiting).await.unwrap();
+    was_woken.store(true, Ordering::SeqCst);
+    first.wake();
+    assert_eq!(within(waiting).await.unwrap(), Some(()));
 }
 
 #[tokio::test]

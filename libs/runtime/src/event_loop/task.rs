@@ -9,10 +9,11 @@ use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, yield_now};
 use tokio_util::task::AbortOnDropHandle;
@@ -99,6 +100,23 @@ struct Task<T> {
     /// The time until which the task counts as bulk work.
     is_bulk_until: Duration,
     permit: Weak<()>,
+    relay: Arc<Relay>,
+}
+
+/// Passes a future's wake-ups on to the Tokio task that has it now.
+///
+/// Spawned tasks normally keep one waker for life, so code that stores only the first one works elsewhere, and would
+/// lose its wake-ups after a move. A wake-up during a move may miss, because the future is polled when it arrives.
+struct Relay(Mutex<Waker>);
+
+impl Wake for Relay {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.0.lock().wake_by_ref();
+    }
 }
 
 /// How a task's stay in one place has ended.
@@ -119,6 +137,7 @@ pub(crate) fn spawn<T: Send + 'static>(
         future,
         is_bulk_until: Duration::ZERO,
         permit: Weak::new(),
+        relay: Arc::new(Relay(Mutex::new(Waker::noop().clone()))),
     };
     let origin = task.place(home.threads.now());
     home.runtime_of(origin).spawn(task.run(origin))
@@ -164,7 +183,11 @@ impl<T: Send + 'static> Task<T> {
     }
 
     async fn stay(mut self, here: Place) -> Departure<T> {
-        let end = poll_fn(|context| self.poll(here, context)).await;
+        let host = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        *self.relay.0.lock() = host;
+
+        let waker = Waker::from(Arc::clone(&self.relay));
+        let end = poll_fn(|_| self.poll(here, &mut Context::from_waker(&waker))).await;
         match end {
             ControlFlow::Break(output) => Departure::Finished(output),
             ControlFlow::Continue(next) => Departure::Moves(self, next),

@@ -133,7 +133,7 @@ impl State {
             self.watchdog = None;
             return Poll::Ready(());
         }
-        self.watchdog.get_or_insert_with(|| task.waker().clone());
+        self.watchdog.get_or_insert_with(|| task.waker().clone()).clone_from(task.waker());
         Poll::Pending
     }
 
