@@ -72,7 +72,8 @@ impl NodeTasks {
         let coordinator = EventLoop::start("coordinator", 0)?;
         let director = EventLoop::start("director", 0)?;
 
-        let loops = [data.clone(), coordinator.clone(), director.clone()];
+        // The coordinator may wait for a stalled disk on its thread. That holds up no other service, so it must not end them.
+        let loops = [data.clone(), director.clone()];
         drop(foreman.scope().spawn("watchdog", exit_when_stuck(world.runtime.clone(), loops)));
         Ok(NodeTasks { world, arguments, parse_worker, data, coordinator, director })
     }
@@ -106,7 +107,7 @@ impl Spawner for NodeTasks {
 }
 
 /// Ends the process if a task has not yielded for half a minute. The cluster has long since continued without its services.
-async fn exit_when_stuck(runtime: Runtime, loops: [EventLoop; 3]) {
+async fn exit_when_stuck(runtime: Runtime, loops: [EventLoop; 2]) {
     let mut checks = 0;
     loop {
         sleep(runtime.until_tick(CHECK_PERIOD)).await;
