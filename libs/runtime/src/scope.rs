@@ -38,6 +38,8 @@ pub struct Scope(Arc<Shared>);
 /// Behind one pointer, because every task clones its scope, and cloning a token takes a lock.
 struct Shared {
     name: OnceLock<String>,
+    /// The name of the scope in which this one was made. It applies until this one has its own.
+    inherited_name: Option<String>,
     end: CancellationToken,
     failure: watch::Sender<Option<TaskFailure>>,
     /// The event loop of its tasks. Without one, they run on the runtime that spawns them.
@@ -71,6 +73,7 @@ impl Scope {
     fn at(home: Option<Arc<Home>>) -> (Scope, ScopeGuard) {
         let shared = Shared {
             name: OnceLock::new(),
+            inherited_name: Scope::current_name(),
             end: CancellationToken::new(),
             failure: watch::Sender::new(None),
             home,
@@ -91,10 +94,12 @@ impl Scope {
         self.0.name.get_or_init(|| name);
     }
 
-    /// Returns the name of the calling task's scope, if it has one.
+    /// Returns the name of the calling task's scope, or else of the scope in which that was made.
     #[must_use]
     pub fn current_name() -> Option<String> {
-        CURRENT.try_with(|scope| scope.0.name.get().cloned()).ok()?
+        CURRENT
+            .try_with(|scope| scope.0.name.get().or(scope.0.inherited_name.as_ref()).cloned())
+            .ok()?
     }
 
     /// Starts a task. It is dropped, wherever it stands, when the scope ends.
@@ -242,6 +247,18 @@ mod tests {
         let waiting = scope.run("call", std::future::pending::<()>());
         let (result, ()) = futures::join!(waiting, async { drop(guard) });
         assert_eq!(result, None);
+    }
+
+    #[tokio::test]
+    async fn a_scope_has_its_makers_name_until_it_gets_its_own() {
+        let (outer, _outer_guard) = Scope::new();
+        outer.set_name("outer".to_owned());
+        let (inner, _inner_guard) = outer.enter(async { Scope::new() }).await;
+        let name = || inner.enter(async { Scope::current_name() });
+
+        assert_eq!(name().await.as_deref(), Some("outer"));
+        inner.set_name("inner".to_owned());
+        assert_eq!(name().await.as_deref(), Some("inner"));
     }
 
     #[tokio::test]

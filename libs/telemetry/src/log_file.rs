@@ -48,6 +48,23 @@ impl Output {
     }
 }
 
+/// Appends an event to the log file of a worker in this process, and rotates the file once it is full.
+///
+/// The file is opened each time, so an operator may move or delete it.
+pub(crate) fn append(path: &Path, event: &[u8]) -> io::Result<()> {
+    let open = || OpenOptions::new().create(true).append(true).open(path);
+    let mut file = open()?;
+    if file.metadata()?.len() >= FULL {
+        std::fs::rename(path, rotated(path))?;
+        file = open()?;
+    }
+    file.write_all(event)
+}
+
+fn rotated(path: &Path) -> PathBuf {
+    path.with_added_extension("1")
+}
+
 /// The file behind a standard stream.
 fn behind(stream: impl AsFd) -> io::Result<Metadata> {
     File::from(stream.as_fd().try_clone_to_owned()?).metadata()
@@ -57,9 +74,7 @@ fn behind(stream: impl AsFd) -> io::Result<Metadata> {
 fn keep_short(path: &Path, full: u64) -> io::Result<u64> {
     let here = behind(io::stderr())?;
     let is_here = |there: &Metadata| (there.dev(), there.ino()) == (here.dev(), here.ino());
-    let mut before = path.as_os_str().to_owned();
-    before.push(".1");
-    let before = Path::new(&before);
+    let before = rotated(path);
     let is_named = path.metadata().is_ok_and(|there| is_here(&there));
     // Another process that writes to the same file may have begun the next one.
     if !is_named && !before.metadata().is_ok_and(|there| is_here(&there)) {
@@ -100,5 +115,22 @@ impl Write for Line<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         io::stderr().flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_file_is_rotated_before_the_next_event() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("log-1.log");
+        File::create(&path).unwrap().set_len(FULL - 1).unwrap();
+
+        append(&path, b"last\n").unwrap();
+        append(&path, b"first\n").unwrap();
+        assert!(std::fs::read(directory.path().join("log-1.log.1")).unwrap().ends_with(b"last\n"));
+        assert_eq!(std::fs::read(&path).unwrap(), b"first\n");
     }
 }

@@ -1,6 +1,7 @@
 //! Setting a process up, and letting go of it within a bound.
 
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -72,6 +73,9 @@ pub struct Options {
     /// Set if standard error carries a whole node's log. Each line then names its service, and logging never blocks. Call
     /// [`Telemetry::drain_log`] before exiting.
     pub node_log: Option<CurrentService>,
+    /// With `node_log`, the directory for the log files of the workers in this process. The caller forwards those to
+    /// standard error, after [`Telemetry::drain_worker_logs`] for the last time.
+    pub worker_logs: Option<PathBuf>,
 }
 
 impl Options {
@@ -101,6 +105,7 @@ impl Options {
             log_filter: "info".to_owned(),
             log_format: LogFormat::Text,
             node_log: None,
+            worker_logs: None,
         }
     }
 
@@ -138,7 +143,14 @@ impl Telemetry {
     /// Waits until the log is written, for at most `timeout`.
     pub fn drain_log(&self, timeout: Duration) {
         if let Some(queue) = &self.log_queue {
-            queue.drain(timeout);
+            queue.drain_stderr(timeout);
+        }
+    }
+
+    /// Waits until the lines of the workers in this process are in their files, for at most `timeout`.
+    pub fn drain_worker_logs(&self, timeout: Duration) {
+        if let Some(queue) = &self.log_queue {
+            queue.drain_files(timeout);
         }
     }
 
@@ -209,6 +221,9 @@ pub fn init(options: Options) -> Result<Telemetry, InitError> {
     if let Some(exporting) = telemetry.exporting.as_ref().filter(|_| traces_requests) {
         TRACER.get_or_init(|| MarkingTracer(exporting.provider.tracer(SCOPE)));
     }
+    if let Some(queue) = &telemetry.log_queue {
+        queue.capture_worker_panics();
+    }
     *initialised = true;
     Ok(telemetry)
 }
@@ -225,7 +240,7 @@ pub fn build(options: Options) -> Result<(Dispatch, Telemetry), InitError> {
     set_request_ratio(if is_exported { options.request_ratio } else { 0.0 });
     let log_queue = options.node_log.map(|current| {
         let is_text = options.log_format == LogFormat::Text;
-        LogQueue::start(is_text.then(|| (current, options.instance.as_str().into())))
+        LogQueue::start(current, &options.instance, is_text, options.worker_logs.clone())
     });
     let log_queue = log_queue.transpose().map_err(InitError::LogThread)?;
     let logs = log_layer(&options, log_queue.clone())?;
@@ -256,7 +271,7 @@ fn log_layer(options: &Options, queue: Option<LogQueue>) -> Result<BoxedLayer, I
     let layer = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     Ok(match options.log_format {
         LogFormat::Text => layer
-            .with_ansi(std::io::stderr().is_terminal())
+            .with_ansi(std::io::stderr().is_terminal() && options.worker_logs.is_none())
             .fmt_fields(TextFields)
             .with_filter(filter)
             .boxed(),

@@ -69,7 +69,7 @@ impl Machines {
     }
 
     /// Chooses the form of the machines that start from now on. By default each is one process, as in production. A test
-    /// that signals single workers, or reads their log files, needs separate ones.
+    /// that signals single workers needs separate ones.
     pub fn set_one_process(&mut self, is_one_process: bool) {
         self.is_one_process = is_one_process;
     }

@@ -156,6 +156,7 @@ pub(crate) fn run_service<F: Future<Output = Exit>>(
     // Blocking work, such as a flush to disk, must not delay the exit for long. A foreman may run storages as tasks.
     let may_have_stores = matches!(service.kind(), ServiceKind::Storage | ServiceKind::Foreman);
     runtime.shutdown_timeout(if may_have_stores { CLOSE_STORES } else { Duration::ZERO });
+    telemetry.drain_worker_logs(DRAIN_LOG);
     drop(forwarding);
     end(&exit, &telemetry);
     telemetry.drain_log(DRAIN_LOG);
@@ -189,10 +190,11 @@ fn start_telemetry(
     let mut options = plinth_telemetry::Options::for_service(service, std::process::id());
     options.cluster = cluster;
     options.node_log = is_node_log.then_some(Scope::current_name);
+    options.worker_logs =
+        args.data_dir.clone().filter(|_| is_node_log && contents == Contents::WholeNode);
     let telemetry = init_telemetry(options, &args.telemetry)?;
 
-    let has_log_files = is_node_log && contents != Contents::WholeNode;
-    let forwarding = args.data_dir.as_deref().filter(|_| has_log_files).map(|directory| {
+    let forwarding = args.data_dir.as_deref().filter(|_| is_node_log).map(|directory| {
         Forwarding::start(directory, service.node.clone(), args.telemetry.log_format)
     });
     Ok((telemetry, forwarding.transpose()?))

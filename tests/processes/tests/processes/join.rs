@@ -39,7 +39,11 @@ fn a_node_founds_a_cluster_on_fixed_ports_and_logs_without_blocking() -> Outcome
     eventually("a write", || {
         Ok(http.put("http://127.0.0.71:4000/v1/keys/a").body("1").send()?.error_for_status()?)
     })?;
+    let refused = http.get("http://127.0.0.71:4000/v1/keys/while-blocked").bearer_auth("wrong");
+    ensure!(refused.send()?.status() == 401);
     ensure!(first.stop_with(Signal::TERM)?.success());
+    let kept = std::fs::read_to_string(directory.path().join("data/gateway-1.log"))?;
+    ensure!(kept.lines().any(|line| line.contains("plinth_audit")), "{kept}");
 
     // The node returns at another address, and keeps its name.
     let renamed = node("127.0.0.72")?.args(["--node", "b"]).output()?;

@@ -95,8 +95,9 @@ impl Spawner for NodeTasks {
             ServiceKind::Director => &self.director,
             _ => &self.data,
         };
-        let scope = Scope::on(event_loop, roster::placement(kind));
-        Ok(Box::new(Task::start(scope, stop, roster::run(self.world.clone(), launch))))
+        let (scope, guard) = Scope::on(event_loop, roster::placement(kind));
+        scope.set_name(order.service.to_string());
+        Ok(Box::new(Task::start((scope, guard), stop, roster::run(self.world.clone(), launch))))
     }
 
     /// The node may have had separate processes before. A worker that has outlived that foreman still holds its directory,
