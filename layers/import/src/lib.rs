@@ -98,8 +98,6 @@ use self::row::{ImportRow, delete_command, imported_keys};
 use self::tenant::{CONCURRENT_REVOCATIONS, Marks};
 
 const ID_LIMIT: usize = 64;
-/// Takes the row's place among the writes of a batch that leaves the row as it is.
-const BATCH_KEY: Key = Key::from_static(b"\xff/etcd/import/batch");
 const VERSION_POLL: Duration = Duration::from_millis(50);
 /// How long a status call waits for the state, whose shard may be unavailable.
 const STATE_PATIENCE: Duration = Duration::from_secs(1);
@@ -564,8 +562,7 @@ impl Importer<'_> {
         }
 
         if leases.is_empty() && state.prefix.is_none() {
-            commit.reads.push(KeyRange::single(&ImportRow::key()));
-            commit.mutations.push(Mutation::Clear { key: BATCH_KEY });
+            ImportRow::guard_batch(&mut commit);
             let committed = self.database.commit_rows(version, commit, self.scoped.deadline());
             return committed.await.map_err(failed);
         }

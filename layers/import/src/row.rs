@@ -10,6 +10,9 @@ use plinth_data::etcd_history::EtcdHistory;
 use plinth_types::{COMPACTED_KEY, Key, KeyRange, Mutation, Value, Version};
 use serde::{Deserialize, Serialize};
 
+/// Takes the row's place among the writes of a batch that leaves the row as it is.
+const BATCH_KEY: Key = Key::from_static(b"\xff/etcd/import/batch");
+
 /// The latest import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportRow {
@@ -63,10 +66,16 @@ impl ImportRow {
         Key::from_static(IMPORT_KEY)
     }
 
-    /// Adds the row to a commit, which then conflicts if the row has changed since its read version.
+    /// Makes a batch conflict with the commits that store the row, whichever comes first, but not with other batches.
+    pub(crate) fn guard_batch(commit: &mut RawCommit) {
+        commit.reads.push(KeyRange::single(&ImportRow::key()));
+        commit.mutations.push(Mutation::Clear { key: BATCH_KEY });
+    }
+
+    /// Adds the row to a commit, which then conflicts if the row has changed or a batch has committed since its read version.
     pub fn store(&self, commit: &mut RawCommit) {
         let key = ImportRow::key();
-        commit.reads.push(KeyRange::single(&key));
+        commit.reads.extend([KeyRange::single(&key), KeyRange::single(&BATCH_KEY)]);
         let value = Value::from(serde_json::json!(self).to_string().into_bytes());
         commit.mutations.push(Mutation::Set { key, value });
     }
@@ -110,6 +119,27 @@ impl ImportRow {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns true if `later` has read a key that `earlier` writes.
+    fn conflicts(earlier: &RawCommit, later: &RawCommit) -> bool {
+        earlier.mutations.iter().any(|mutation| match mutation {
+            Mutation::Set { key, .. } | Mutation::Clear { key } => {
+                later.reads.iter().any(|range| range.contains(key.as_bytes()))
+            }
+            other => panic!("unexpected: {other:?}"),
+        })
+    }
+
+    #[test]
+    fn a_batch_conflicts_with_other_steps_in_either_order_but_not_with_batches() {
+        let (mut batch, mut step) = (RawCommit::default(), RawCommit::default());
+        ImportRow::guard_batch(&mut batch);
+        ImportRow::default().store(&mut step);
+
+        assert!(conflicts(&step, &batch), "a late batch must not follow the end of its import");
+        assert!(conflicts(&batch, &step), "the history must not begin before the last batch");
+        assert!(!conflicts(&batch, &batch));
+    }
 
     #[test]
     fn a_shell_passes_the_whole_prefix_to_the_command() {
