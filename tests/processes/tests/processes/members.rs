@@ -34,7 +34,9 @@ impl Machine {
             Some(address) => address.to_owned(),
             None => format!("127.0.0.1:{}", coordinator_ports(1)?[0]),
         };
-        let running = Added::start(directory, ADDED, &["--coordinator", &address])?;
+        // Its coordinator and director may be killed, and only its foreman would start them again.
+        let flags = ["--coordinator", &address, "--one-process=false"];
+        let running = Added::start(directory, ADDED, &flags)?;
         Ok(Machine { address, _running: running })
     }
 }
