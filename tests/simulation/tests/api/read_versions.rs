@@ -5,14 +5,15 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures::future::join;
 use plinth_test_simulation::Shape;
-use serde_json::json;
-use tokio::time::sleep;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::groups::{call, check, number, requests};
-use crate::harness::simulate_on;
+use crate::harness::{Testbed, simulate_on};
 use crate::updates::update;
 
 const SECOND: Duration = Duration::from_secs(1);
+const WRITES: u32 = 40;
 
 /// Cuts the proxy off from the other logs, so that only a client's log can complete its quorum.
 fn read_at_an_isolated_proxy(control: Option<&str>) -> Result<(), String> {
@@ -60,31 +61,46 @@ fn a_client_that_ignores_its_own_log_reads_without_a_quorum() {
     assert!(error.contains("without a quorum"), "{error}");
 }
 
+/// Writes the key `hot` through the gateways in turn, at a fixed pace. `txn` makes each request from the previous one's
+/// revision. Returns the requests for read versions in that time.
+async fn read_versions_of(
+    bed: &Testbed,
+    revision: &mut u64,
+    txn: impl Fn(u64) -> Value,
+) -> anyhow::Result<u64> {
+    let (before, began) = (requests(bed, "/v1/read_versions"), Instant::now());
+    for turn in 1..=WRITES {
+        let response = call(bed, turn as usize, "kv/txn", txn(*revision)).await?;
+        ensure!(response["succeeded"] == true, "{response}");
+        *revision = number(&response["header"]["revision"]);
+        sleep_until(began + SECOND / 5 * turn).await;
+    }
+    Ok(requests(bed, "/v1/read_versions") - before)
+}
+
 #[test]
 fn updates_through_gateways_that_watch_need_no_read_versions() {
-    const UPDATES: u64 = 60;
     check(None, async |bed| {
-        // The key is `hot`. Each update compares the revision that another gateway has written.
-        let updating = async {
+        // The gateways' periodic work asks for more versions than there are writes, so blind puts give the baseline.
+        let writing = async {
             sleep(SECOND).await;
-            let (before, mut revision) = (requests(bed, "/v1/read_versions"), 0);
-            for client in 0..UPDATES as usize {
-                let response = call(bed, client, "kv/txn", update("aG90", revision, "", 0)).await?;
-                ensure!(response["succeeded"] == true, "{response}");
-                revision = number(&response["header"]["revision"]);
-                sleep(SECOND / 20).await;
-            }
-            anyhow::Ok(requests(bed, "/v1/read_versions") - before)
+            let put = |_| json!({"success": [{"request_put": {"key": "aG90"}}]});
+            let mut revision = 0;
+            let blind = read_versions_of(bed, &mut revision, put).await?;
+            let compare = |revision| update("aG90", revision, "", 0);
+            anyhow::Ok((blind, read_versions_of(bed, &mut revision, compare).await?))
         };
         let watching = (0..3).map(async |gateway| {
-            let listener = bed.anonymous.at(gateway).listening(10 * SECOND);
+            let listener = bed.anonymous.at(gateway).listening(20 * SECOND);
             listener.send("GET /v1/keys?prefix=h&watch").await
         });
-        let (asked, _) = join(updating, futures::future::join_all(watching)).await;
+        let (counts, _) = join(writing, futures::future::join_all(watching)).await;
 
-        // The gateways' periodic work asks for some too.
-        let asked = asked?;
-        ensure!(asked < UPDATES * 2 / 3, "{asked} read versions for {UPDATES} updates");
+        let (blind, conditional) = counts?;
+        ensure!(
+            conditional < blind + u64::from(WRITES) / 2,
+            "{conditional} read versions beside {WRITES} updates, and {blind} beside as many puts"
+        );
         Ok(())
     });
 }
