@@ -1,6 +1,7 @@
 """URLs that lead to another program, or to a gateway behind a proxy."""
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -89,6 +90,34 @@ def test_a_proxy_may_strip_plinths_headers(serve: Serve, cluster: Cluster) -> No
             assert db.get("page") == db.run(lambda tx: tx.get("page")) == b"<h1>Welcome</h1>"
             assert len(list(db.list("page"))) == 1
         assert db.get("page") is None
+
+
+@pytest.mark.parametrize("status", [502, 503, 504])
+def test_watches_locks_and_renewals_continue_after_a_proxys_error(connect: Any, serve: Serve, status: int) -> None:
+    lease = {"lease": "0" * 31 + "1", "ttl": "1s", "version": "1"}
+    event = 'data: {"changes": [{"key": "k", "value": "v", "version": "2"}], "version": "2"}\n\n'
+    attempts: Counter[str] = Counter()
+    renewed = threading.Event()
+
+    def fail_twice(method: str, path: str, headers: dict[str, str], _: bytes) -> httpx.Response:
+        route = f"{method} {path.partition('?')[0]}"
+        attempts[route] += 1
+        if attempts[route] <= 2:
+            return httpx.Response(status, html="<h1>No upstream</h1>")
+        if "text/event-stream" in headers.values():
+            return httpx.Response(200, headers={"Content-Type": "text/event-stream"}, content=event)
+        if path.startswith("/v1/locks"):
+            return httpx.Response(200, json={"token": "7", "owner": "ada"})
+        if method == "PUT":
+            renewed.set()
+        return httpx.Response(200, json=lease)
+
+    db = connect(serve(fail_twice))
+    assert next(db.watch_prefix("k", after=1, timeout=PATIENCE)).value == b"v"
+    with db.lease(1):
+        assert renewed.wait(PATIENCE)
+    with db.lock("job", ttl=60) as lock:
+        assert lock.token == 7
 
 
 @pytest.mark.parametrize("gateways", [1, 2])

@@ -168,6 +168,21 @@ mod tests {
     }
 
     #[test]
+    fn renewals_continue_after_the_errors_of_a_proxy() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
+        let page = |status| Some((status, json!("no upstream")));
+        let responses =
+            [page(502), page(503), page(504), Some((404, json!({"code": "not_found"})))];
+        std::thread::spawn(move || crate::connection::request::tests::serve(&listener, &responses));
+
+        let lease =
+            serde_json::from_value(json!({"lease": LEASE, "ttl": "2s", "version": "1"})).unwrap();
+        let refused = keep_renewing(Renewer::new(&ask, &lease, tokio::time::Instant::now()));
+        assert!(refused.is(plinth_api::ErrorCode::NotFound), "{refused}");
+    }
+
+    #[test]
     fn a_lease_is_shown_at_one_version_or_not_at_all() {
         let shown = status(&changing_lease(true), LEASE).unwrap();
         assert_eq!(shown.keys, [Key::from("a"), Key::from("b")]);

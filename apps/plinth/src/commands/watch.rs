@@ -332,7 +332,41 @@ fn print_value(common: &KeyArgs, event: &WatchEvent) -> Result<(), Stop> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
     use super::*;
+    use crate::connection::request::tests::serve;
+    use crate::flags::AskArgs;
+
+    /// A watch that has printed a value, and continues from there.
+    struct Resumed;
+
+    impl Watched for Resumed {
+        fn path(&self) -> String {
+            "/v1/keys?watch=ranges&after=7".to_owned()
+        }
+
+        fn has_begun(&self) -> bool {
+            true
+        }
+
+        fn take(&mut self, _: &str) -> Result<bool, Stop> {
+            Ok(false)
+        }
+    }
+
+    #[test]
+    fn a_watch_continues_after_the_errors_of_a_proxy() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let ask = AskArgs { url: listener.local_addr().unwrap().to_string(), ..AskArgs::default() };
+        let page = |status| Some((status, json!("no upstream")));
+        let responses =
+            [page(502), page(503), page(504), Some((410, json!({"code": "history_gone"})))];
+        std::thread::spawn(move || serve(&listener, &responses));
+
+        let end = follow(&mut EventSource::new(&ask), &mut Resumed);
+        assert!(matches!(end, Err(Stop::Refused(refused)) if refused.is(ErrorCode::HistoryGone)));
+    }
 
     #[test]
     fn a_removed_range_is_not_printed_like_a_key() {

@@ -23,7 +23,7 @@ pub(crate) use self::refused::{Refused, failed};
 use super::client::client_builder;
 use super::{tls, token};
 use crate::flags::AskArgs;
-use crate::output::{FAILURE, USAGE};
+use crate::output::{FAILURE, FIND_SYSTEM_TRANSACTION, USAGE};
 
 /// How long an answer may take.
 pub(crate) const ANSWER: Duration = Duration::from_secs(10);
@@ -311,7 +311,16 @@ impl Asked<'_> {
         if status.is_success() {
             return Ok(Answer { tag, trace, document });
         }
-        Err(refusal(self.args, status, document))
+
+        // The trace of a change that was begun shows the step that failed.
+        let mut refused = refusal(self.args, status, document);
+        if let Some(trace) = trace
+            && matches!(sent, Sent::Change { .. })
+            && refused.is_unknown()
+        {
+            refused.message += &format!("\ntrace: {trace}{FIND_SYSTEM_TRANSACTION}");
+        }
+        Err(refused)
     }
 }
 
@@ -439,6 +448,41 @@ pub(crate) mod tests {
         });
         assert!(refused.is(ErrorCode::Conflict) && !refused.is_retryable());
         assert_eq!(refused.kind(), ErrorKind::UnknownOutcome, "the first attempt may still commit");
+    }
+
+    #[test]
+    fn a_proxys_error_page_is_treated_like_a_lost_response() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let args = args(listener.local_addr().unwrap().to_string());
+        let page = |status| Some((status, json!("<h1>no upstream</h1>")));
+        let last = Some((501, json!({"code": "not_implemented"})));
+        let responses = [page(502), page(503), page(504), last];
+
+        let refused = std::thread::scope(|scope| {
+            scope.spawn(|| serve(&listener, &responses));
+            insist(&args, "/v1/transactions", &Sent::Named(&json!({}))).unwrap_err()
+        });
+        assert!(refused.is(ErrorCode::NotImplemented), "{refused}");
+        assert_eq!(refused.kind(), ErrorKind::UnknownOutcome, "the proxy may have forwarded it");
+    }
+
+    #[test]
+    fn a_change_that_fails_halfway_links_to_its_trace() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let args = args(listener.local_addr().unwrap().to_string());
+        let server = std::thread::spawn(move || {
+            let (mut connection, _) = listener.accept().unwrap();
+            assert_ne!(connection.read(&mut [0; 4096]).unwrap(), 0);
+            let body = json!(Problem::new(ErrorCode::CommitUnknownResult, "it exited")).to_string();
+            let head = format!("HTTP/1.1 409 x\r\ncontent-length: {}\r\n", body.len());
+            write!(connection, "{head}{HEADER_TRACE}: http://ui/trace/1\r\n\r\n{body}").unwrap();
+            connection
+        });
+
+        let sent = Sent::Change { method: &Method::PATCH, tag: "*", body: &json!({}) };
+        let refused = exchange(&args, "/v1/config", &sent, ANSWER).unwrap_err();
+        assert!(refused.message.contains("\ntrace: http://ui/trace/1?"), "{refused}");
+        server.join().unwrap();
     }
 
     #[test]

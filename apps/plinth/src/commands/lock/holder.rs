@@ -257,6 +257,18 @@ mod tests {
     }
 
     #[test]
+    fn a_waiter_continues_after_the_errors_of_a_proxy() {
+        let (listener, url) = gateway();
+        let mut ask = AskArgs { url, ..AskArgs::default() };
+        let page = |status| Some((status, json!("no upstream")));
+        let held = json!({"token": "7", "owner": "ada", "ticket": null});
+        let responses = [page(502), page(503), page(504), Some((200, held))];
+        std::thread::spawn(move || serve(&listener, &responses));
+
+        assert_eq!(wait(&mut ask, Duration::MAX).unwrap().unwrap().token, Version(7));
+    }
+
+    #[test]
     fn a_name_that_a_path_cannot_hold_reaches_the_gateway() {
         for (name, encoded) in [("", ""), (".", "Lg%3D%3D"), ("..", "Li4%3D")] {
             let (listener, url) = gateway();

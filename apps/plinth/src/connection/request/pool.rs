@@ -51,8 +51,8 @@ impl<'a> GatewayPool<'a> {
                 }
                 Err(error) => error,
             };
-            let is_transient = error.may_pass() || error.is_from_proxy();
-            is_unknown |= error.is_unknown() || error.is_from_proxy();
+            let is_transient = error.may_pass();
+            is_unknown |= error.is_unknown();
             if is_unknown {
                 mark_unknown(&mut error);
             }

@@ -36,7 +36,7 @@ pub(crate) struct Refused {
 pub(super) enum Silence {
     /// Nobody was there to be asked.
     Unreached,
-    /// A service was there, and its answer was lost.
+    /// A service was there, and its answer was lost. Or a proxy has responded in its place.
     Cut,
 }
 
@@ -61,7 +61,11 @@ impl Refused {
 
     /// Creates the error for a response that is not a success.
     pub(crate) fn of_response(status: StatusCode, body: Value, message: String) -> Refused {
-        Refused { answer: Some((status, body)), ..Refused::new(FAILURE, message) }
+        // The error page of a load balancer means that its gateway is silent, before or after it got the request.
+        let is_from_proxy =
+            matches!(status.as_u16(), 500 | 502..=504 | 520..=530) && body.get("code").is_none();
+        let silence = is_from_proxy.then_some(Silence::Cut);
+        Refused { answer: Some((status, body)), silence, ..Refused::new(FAILURE, message) }
     }
 
     /// Replaces the message, and keeps the cause.
@@ -71,7 +75,7 @@ impl Refused {
 
     /// Classifies the error. Doubt about a write comes first, because no later response rules out an earlier attempt.
     pub(crate) fn kind(&self) -> ErrorKind {
-        if self.is_write && (self.follows_unknown || self.is_unknown() || self.is_from_proxy()) {
+        if self.is_write && (self.follows_unknown || self.is_unknown()) {
             return ErrorKind::UnknownOutcome;
         }
 
@@ -82,7 +86,6 @@ impl Refused {
         } else if self.awaits_operator() {
             ErrorKind::Refused
         } else if self.may_pass()
-            || self.is_from_proxy()
             || self.is(ErrorCode::Damaged)
             || self.has_status(StatusCode::TOO_MANY_REQUESTS)
         {
@@ -114,13 +117,6 @@ impl Refused {
             let line_end = self.message.find('\n').unwrap_or(self.message.len());
             self.message.insert_str(line_end, &format!("; {advice}"));
         }
-    }
-
-    /// Recognizes the error page of a load balancer whose gateway has died.
-    pub(super) fn is_from_proxy(&self) -> bool {
-        self.answer.as_ref().is_some_and(|(status, problem)| {
-            matches!(status.as_u16(), 500 | 502..=504 | 520..=530) && problem.get("code").is_none()
-        })
     }
 
     /// Returns true if a standby has refused a request that only its primary can serve.
@@ -178,12 +174,12 @@ impl Refused {
     /// Whether nobody knows if it took effect.
     pub(crate) fn is_unknown(&self) -> bool {
         match &self.answer {
-            Some((_, problem)) => {
-                // A standby or a read-only cluster applies nothing. It only cannot speak for earlier attempts, which the command knows itself.
+            // A standby or a read-only cluster applies nothing. It only cannot speak for earlier attempts, which the command knows itself.
+            Some((_, problem)) if self.silence.is_none() => {
                 problem.get("outcome").is_some_and(|outcome| outcome == "unknown")
                     && !self.awaits_operator()
             }
-            None => self.silence == Some(Silence::Cut),
+            _ => self.silence == Some(Silence::Cut),
         }
     }
 
