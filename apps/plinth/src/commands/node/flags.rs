@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
-use clap::{ArgAction, Args};
+use clap::{Arg, ArgAction, Args};
 use plinth_foreman::discovery::Seed;
 use plinth_types::{ServiceKind, ServiceName};
 
@@ -74,11 +74,45 @@ pub struct JoinArgs {
     pub from: FromArgs,
 }
 
+/// The flags that only Plinth's own processes and tests pass to a node.
+const INTERNAL: [&str; 8] =
+    ["foreman", "lock-patience", "makes", "name", "no-links", "number", "parent-pipe", "statics"];
+
+/// The headings of `plinth node --help`, each with its flags. Those for backups have their own.
+#[rustfmt::skip]
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Joining or founding a cluster", &["join", "set", "users-file", "open", "founding-wait", "cluster-file", "coordinator"]),
+    ("This node", &["node", "zone", "data-dir", "memory", "threads", "one-process", "stop-wait"]),
+    ("Network", &["bind", "advertise", "worker-ports", "gateway-bind"]),
+    ("Security", &["secret-file", "admin-token-file", "tls-dir", "plaintext", "insecure", "state-reads"]),
+    ("Traces and logs", &["otlp", "trace-ui", "log", "log-format", "slow-request-ms"]),
+    ("Limits of the gateway", &["max-connections", "max-requests", "max-watches"]),
+    ("etcd's API", &[
+        "etcd-bind", "etcd-advertise", "etcd-client-ca", "etcd-client-crl", "etcd-max-connections", "etcd-max-streams",
+        "etcd-max-watches", "etcd-max-txn-ops", "etcd-version",
+    ]),
+];
+
+/// Hides a flag, or puts it below its heading. Other commands share these flags, and list them differently.
+fn arrange(flag: Arg) -> Arg {
+    let name = flag.get_long().unwrap_or_default().to_owned();
+    if INTERNAL.contains(&name.as_str()) {
+        return flag.hide(true);
+    }
+
+    let group = GROUPS.into_iter().find(|(_, names)| names.contains(&name.as_str()));
+    match group {
+        Some((heading, _)) => flag.help_heading(heading),
+        None => flag,
+    }
+}
+
 /// The flags of `plinth node`.
 #[derive(Args, Clone, Debug)]
 #[command(
     mut_arg("node", |flag| flag.required(false).required_unless_present("join")),
-    mut_arg("cluster_file", |flag| flag.required(false).required_unless_present("join"))
+    mut_arg("cluster_file", |flag| flag.required(false).required_unless_present("join")),
+    mut_args = arrange
 )]
 pub struct NodeArgs {
     /// The alternative to a cluster file.
@@ -129,4 +163,35 @@ pub struct NodeArgs {
     /// down. A second signal ends the wait
     #[arg(long, default_value_t = 0, value_name = "TIME", env = "PLINTH_STOP_WAIT", value_parser = seconds(0..=UNBOUNDED))]
     pub stop_wait: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Command;
+
+    use super::*;
+
+    #[test]
+    fn every_flag_of_a_node_is_hidden_or_has_a_heading() {
+        let command = NodeArgs::augment_args(Command::new("node"));
+        let find = |name: &str| command.get_arguments().find(|flag| flag.get_long() == Some(name));
+        for name in INTERNAL {
+            assert!(find(name).is_some_and(Arg::is_hide_set), "--{name}");
+        }
+        for (heading, names) in GROUPS {
+            for name in names {
+                assert_eq!(find(name).and_then(Arg::get_help_heading), Some(heading), "--{name}");
+            }
+        }
+
+        // Without a group, a flag would inherit the heading of the flags for backups.
+        let of_backups = FromArgs::augment_args(Command::new("from"));
+        for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()) {
+            let name = flag.get_long().unwrap();
+            let is_grouped = GROUPS.iter().any(|(_, names)| names.contains(&name));
+            let is_of_backups =
+                of_backups.get_arguments().any(|other| other.get_long() == Some(name));
+            assert!(is_grouped || is_of_backups, "--{name} has no group");
+        }
+    }
 }
