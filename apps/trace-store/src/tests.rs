@@ -243,6 +243,7 @@ async fn the_ui_is_served_at_every_page() {
         assert_eq!(response.status(), 200, "{page}");
         let html = response.text().await.unwrap();
         assert!(html.contains("<title>Jaeger UI</title>"), "{page}");
+        assert!(html.contains("spanNameColumnWidth"), "{page}");
         let script = html.split("src=\".").nth(1).and_then(|rest| rest.split('"').next()).unwrap();
         let script = client.http.get(client.url(script)).send().await.unwrap();
         assert_eq!(script.status(), 200);

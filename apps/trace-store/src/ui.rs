@@ -5,6 +5,10 @@ use axum::response::{IntoResponse as _, Response};
 
 use super::{failure, unzipped};
 
+/// Gives the names of spans half of the window, unless the user has chosen a width. The UI's default of a quarter cuts off the
+/// steps of a commit. The UI has no setting for this, and reads the width from the browser's storage.
+const WIDEN_NAMES: &str = "<script>localStorage.spanNameColumnWidth ??= 0.5</script>";
+
 pub(super) async fn file(uri: Uri) -> Response {
     let path = uri.path().trim_start_matches('/');
     // The UI has one page, which reads the path itself.
@@ -14,7 +18,17 @@ pub(super) async fn file(uri: Uri) -> Response {
         return failure(StatusCode::NOT_FOUND, "not found");
     };
     let headers = [(header::CONTENT_TYPE, content_type(name))];
-    unzipped(gzipped).map(|bytes| (headers, bytes)).into_response()
+    match unzipped(gzipped) {
+        Ok(bytes) if is_page => {
+            let page = String::from_utf8_lossy(&bytes).replacen(
+                "</title>",
+                &format!("</title>{WIDEN_NAMES}"),
+                1,
+            );
+            (headers, page).into_response()
+        }
+        result => result.map(|bytes| (headers, bytes)).into_response(),
+    }
 }
 
 fn content_type(name: &str) -> &'static str {

@@ -2,6 +2,7 @@
 
 pub(crate) mod flags;
 mod handle;
+mod system_transaction;
 mod writers;
 
 use std::collections::BTreeSet;
@@ -10,9 +11,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use plinth_api::coordinator::{ProcessRow, RECOVERIES, Recoveries};
+use plinth_api::coordinator::{ProcessRow, RECOVERIES, Recoveries, Recovery};
 use plinth_api::director::LiveLayout;
 use plinth_api::gateway::ClusterStatus;
+use plinth_types::Epoch;
 use rustix::process::Signal;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -21,6 +23,7 @@ use tokio::time::Instant;
 
 use self::flags::{DrillAction, DrillArgs, LocalClusterArgs};
 use self::handle::Handle;
+use self::system_transaction::FailedTransaction;
 use self::writers::{ATTEMPT, Outage, Writers};
 use crate::connection::local;
 use crate::connection::request::{Refused, Sent, exchange, failed};
@@ -51,6 +54,7 @@ pub(crate) fn drill(args: &DrillArgs) -> ExitCode {
         }
         DrillAction::PowerCut(args) => run(&args.cluster, &args.target, Fault::PowerCut),
         DrillAction::Wipe(args) => run(args, "coordinator", Fault::Wipe),
+        DrillAction::SystemTransaction(args) => run(args, "storage", Fault::SystemTransaction),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -67,6 +71,7 @@ enum Fault {
     Freeze(Duration),
     PowerCut,
     Wipe,
+    SystemTransaction,
 }
 
 /// A running cluster on this machine.
@@ -131,6 +136,21 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the link to the trace of the latest recovery, if that is above epoch `before` and traces are collected.
+    fn trace_link(&self, before: Epoch) -> Option<String> {
+        let settings: serde_json::Value =
+            self.poll("/page/settings.json", REPORT_TIMEOUT, |_| true)?;
+        let traces = settings["traces"].as_str()?;
+        Some(format!("{traces}/trace/{}", self.recovery_above(before)?.trace_id?))
+    }
+
+    /// Waits until a recovery above this epoch is listed. Commits resume a moment earlier.
+    fn recovery_above(&self, epoch: Epoch) -> Option<Recovery> {
+        let is_listed =
+            |listed: &Recoveries| listed.recoveries.first().is_some_and(|last| last.epoch > epoch);
+        self.poll(RECOVERIES.path, REPORT_TIMEOUT, is_listed)?.recoveries.into_iter().next()
+    }
+
     /// Takes hold of the processes that the fault affects.
     fn victims(
         &self,
@@ -144,9 +164,17 @@ impl Cluster {
             let kinds = kinds.into_iter().collect::<Vec<_>>().join(", ");
             anyhow!("no {target} is running in {}; choose from: {kinds}", self.data_dir.display())
         })?;
+
+        // A majority of the config team stops the system transaction.
+        let team = layout.recorded.config.layout.config_team();
+        let majority: BTreeSet<String> =
+            team.iter().take(team.len() / 2 + 1).map(|member| member.service.to_string()).collect();
         let affected = self.rows.iter().filter(|other| match fault {
             Fault::PowerCut => other.node == row.node,
             Fault::Wipe => kind_of(other) == kind_of(row),
+            Fault::SystemTransaction => {
+                majority.contains(&format!("{}@{}", other.service, other.node))
+            }
             Fault::Kill | Fault::Freeze(_) => *other == row,
         });
         let mut victims = affected
@@ -178,13 +206,18 @@ fn run(args: &LocalClusterArgs, target: &str, fault: Fault) -> anyhow::Result<()
         cluster.check_health(fault)?;
     }
 
+    let config = &layout.recorded.config;
     let began = Instant::now();
+    let mut transaction = None;
     match fault {
         Fault::Kill | Fault::PowerCut => signal(&victims, Signal::KILL)?,
-        Fault::Freeze(time) => freeze(&victims, time)?,
+        Fault::Freeze(time) => while_frozen(&victims, |pause| pause(time))?,
         Fault::Wipe => wipe(&victims, &cluster.data_dir)?,
+        Fault::SystemTransaction => {
+            transaction = Some(FailedTransaction::cause(&cluster, &victims, config.epoch)?);
+        }
     }
-    let config = &layout.recorded.config;
+
     let settled = began + Duration::from_millis(config.parameters.failure_timeout_ms) + SETTLE;
     let status = cluster.wait_for(PATIENCE, |status| {
         let group = status.coordinator.as_ref().and_then(|coordinator| coordinator.group);
@@ -193,8 +226,13 @@ fn run(args: &LocalClusterArgs, target: &str, fault: Fault) -> anyhow::Result<()
     });
     let has_resumed = status.is_some() && writers.have_committed_after(Instant::now(), PATIENCE);
     let outage = writers.outage(began).filter(|_| has_resumed);
-    let restored = status.filter(|_| fault == Fault::Wipe).and_then(|_| restoration(&cluster));
-    report(args, fault, &victims, outage, restored);
+    let restored =
+        status.filter(|_| fault == Fault::Wipe).and_then(|_| restoration(&cluster, config.epoch));
+    if let Some(transaction) = transaction.as_mut().filter(|_| has_resumed) {
+        transaction.find_successor(&cluster);
+    }
+    report(args, fault, &victims, outage, restored, transaction.as_ref());
+
     let limit = PATIENCE.as_secs();
     ensure!(has_resumed, "commits did not resume within {limit} s; see `plinth status`");
     Ok(())
@@ -217,23 +255,36 @@ fn wipe(coordinators: &[Handle], data_dir: &Path) -> anyhow::Result<()> {
     coordinators.iter().map(|handle| handle.signal(Signal::KILL)).fold(deleted, Result::and)
 }
 
-/// Freezes processes for this time, or until the command is interrupted. None is left frozen.
-fn freeze(victims: &[Handle], time: Duration) -> anyhow::Result<()> {
+/// Sleeps for a time. Fails as soon as the command is interrupted.
+type Pause<'a> = dyn Fn(Duration) -> anyhow::Result<()> + 'a;
+
+/// Keeps processes frozen during `work`, which must wait only by the function that it is given. None is left frozen.
+fn while_frozen<T>(
+    victims: &[Handle],
+    work: impl FnOnce(&Pause<'_>) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (stop, mut stopped) = watch::channel(false);
+    let (stop, stopped) = watch::channel(false);
     runtime.block_on(async { signals::stop_on_signals(stop) })?;
-    signal(victims, Signal::STOP)?;
-    let was_stopped = runtime.block_on(async {
-        tokio::select! {
-            biased;
-            _ = stopped.wait_for(|stop| *stop) => true,
-            () = tokio::time::sleep(time) => false,
-        }
-    });
-    // The foreman may have killed an unresponsive process in the meantime.
-    let _ = signal(victims, Signal::CONT);
-    ensure!(!was_stopped, "interrupted; the frozen process was resumed");
-    Ok(())
+    let pause = |time: Duration| -> anyhow::Result<()> {
+        let mut stopped = stopped.clone();
+        let was_stopped = runtime.block_on(async {
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|stop| *stop) => true,
+                () = tokio::time::sleep(time) => false,
+            }
+        });
+        ensure!(!was_stopped, "interrupted; the frozen process was resumed");
+        Ok(())
+    };
+
+    let result = signal(victims, Signal::STOP).and_then(|()| work(&pause));
+    for victim in victims {
+        // The foreman may have killed an unresponsive process in the meantime.
+        let _ = victim.signal(Signal::CONT);
+    }
+    result
 }
 
 /// How the cluster came back after a wipe.
@@ -243,7 +294,7 @@ struct Restoration {
     trace: Option<String>,
 }
 
-fn restoration(cluster: &Cluster) -> Option<Restoration> {
+fn restoration(cluster: &Cluster, before: Epoch) -> Option<Restoration> {
     // A coordinator that restarted late has joined the others, and reports `peers`.
     let coordinators = local::coordinators(&cluster.data_dir).ok()?;
     let source = |url: &str| {
@@ -253,17 +304,7 @@ fn restoration(cluster: &Cluster) -> Option<Restoration> {
     };
     let sources = coordinators.url.split(',').filter_map(source);
     let source = sources.min_by_key(|source| matches!(source.as_str(), "peers" | "deciding"))?;
-    let trace = || {
-        let settings: serde_json::Value =
-            cluster.poll("/page/settings.json", REPORT_TIMEOUT, |_| true)?;
-        let traces = settings["traces"].as_str()?;
-
-        // Commits resume before the recovery is listed.
-        let is_listed = |listed: &Recoveries| !listed.recoveries.is_empty();
-        let listed = cluster.poll(RECOVERIES.path, REPORT_TIMEOUT, is_listed)?;
-        Some(format!("{traces}/trace/{}", listed.recoveries.first()?.trace_id.as_ref()?))
-    };
-    Some(Restoration { source, trace: trace() })
+    Some(Restoration { source, trace: cluster.trace_link(before) })
 }
 
 fn kind_of(row: &ProcessRow) -> &str {
@@ -296,12 +337,14 @@ fn report(
     victims: &[Handle],
     outage: Option<Outage>,
     restored: Option<Restoration>,
+    transaction: Option<&FailedTransaction>,
 ) {
     let (name, done) = match fault {
         Fault::Kill => ("kill", "killed".to_owned()),
         Fault::Freeze(time) => ("freeze", format!("froze for {} s", time.as_secs())),
         Fault::PowerCut => ("power-cut", "killed".to_owned()),
         Fault::Wipe => ("wipe", "killed and wiped".to_owned()),
+        Fault::SystemTransaction => ("system-transaction", "froze".to_owned()),
     };
     let longest_ms = outage.map(|outage| outage.longest_wait.as_millis());
     if args.json {
@@ -311,6 +354,7 @@ fn report(
             "next_commit_ms": outage.map(|outage| outage.next_commit.as_millis()),
             "longest_wait_ms": longest_ms,
             "bootstrap": restored,
+            "system_transaction": transaction,
         }));
     }
     for Handle { row: ProcessRow { service, node, os_pid, .. }, is_node, .. } in victims {
@@ -322,6 +366,9 @@ fn report(
         if let Some(trace) = trace {
             say(&format_args!("trace: {trace}{FIND_SYSTEM_TRANSACTION}"));
         }
+    }
+    if let Some(transaction) = transaction {
+        transaction.print();
     }
     if let Some(ms) = longest_ms {
         say(&format_args!("the longest wait for a commit was {ms} ms"));

@@ -21,10 +21,12 @@ fn the_manuals_tour_reads_the_configuration_after_the_wipe() -> Outcome {
         "Write and read keys",
         "Kill a service",
         "Change the configuration",
+        "Make the system transaction fail",
         "Delete every coordinator",
     ];
     let output = terminal.run("docs/start/tour.md", &headings)?;
 
+    ensure!(output.contains("another director has recovered the cluster"), "{output}");
     let (_, after) = output.split_once("source: storage").context(output.clone())?;
     ensure!(after.contains("45000") && after.contains("again"), "data was lost: {output}");
     terminal.cluster.stop()

@@ -25,6 +25,8 @@ pub enum DrillAction {
     PowerCut(FaultArgs),
     /// Kills every coordinator and deletes its data, so that the cluster restarts from the configuration in its storage
     Wipe(LocalClusterArgs),
+    /// Makes the system transaction of a recovery fail, so that its director exits and another one recovers
+    SystemTransaction(LocalClusterArgs),
 }
 
 /// Where, and what.
