@@ -8,8 +8,8 @@ import { knownNodes, nodeTable } from './nodes.js';
 import { remark, tokenHint } from './report.js';
 import { address } from './router.js';
 import { shardsFigure } from './shards.js';
-import { current, define, errorOf, value, watch } from './state.js';
-import { $, el, figure, ms, number, percent, plural, size, update } from './view.js';
+import { current, define, errorOf, receivedAt, value, watch } from './state.js';
+import { $, ago, el, figure, ms, number, percent, plural, size, update } from './view.js';
 
 /** The rows of each list, which keep the view within one screen. */
 const ROWS = 5;
@@ -31,24 +31,44 @@ function drawAttention() {
     isHidden && current('status') && tokenHint("Some hot keys are visible only with the administrator's token."));
 }
 
+/** The director's last measurements, each with the time `at` which it came. A director that is recovering has none. */
+const measured = { rate: {}, data: {} };
+
+function keepMeasurements() {
+  const director = current('status')?.director;
+  for (const name of Object.keys(measured)) {
+    if (director?.[name]) measured[name] = { value: director[name], at: receivedAt('status') };
+  }
+}
+
+/** Returns a figure's detail, or its age if it is left over from an earlier status. */
+const dated = ({ at }, detail) => (at === undefined || (current('status') && at === receivedAt('status')) ? detail : `as of ${ago(at)}`);
+
+function backupFigure() {
+  const { continuous } = value('backup') ?? {};
+  const content = !value('backup') ? '–' : !continuous ? 'off' : continuous.latest ? ms(continuous.behind_ms) : 'starting';
+  const detail = continuous?.latest ? 'behind the cluster' : continuous ? 'no snapshot yet' : 'no continuous backup';
+  return figure('Backup', content, value('backup') && (errorOf('backup') ? `as of ${ago(receivedAt('backup'))}` : detail), address('backup'));
+}
+
 function drawFigures() {
-  const { rate, data } = current('status')?.director ?? {};
+  keepMeasurements();
+  const rate = measured.rate.value;
+  const data = measured.data.value;
   const standby = current('status')?.standby;
   const disk = rate?.fullest_disk;
   const [slowest] = [...(rate?.storages ?? [])].sort((a, b) => b.lag_ms - a.lag_ms);
-  const { continuous } = current('backup') ?? {};
-  const backup = !current('backup') ? '–' : !continuous ? 'off' : continuous.latest ? ms(continuous.behind_ms) : 'starting';
 
   update('figures',
-    figure('Data', data ? size(data.bytes) : '–', data ? `about ${plural(data.keys, 'key')}` : 'in one copy', address('space')),
+    figure('Data', data ? size(data.bytes) : '–', data ? dated(measured.data, `about ${plural(data.keys, 'key')}`) : 'in one copy', address('space')),
     shardsFigure(),
     figure('Fullest disk', disk ? percent(1 - disk.free_bytes / disk.total_bytes) : '–',
-      disk ? `used on ${disk.service.split('@')[1]}` : 'of logs and storages', address('nodes')),
+      disk ? dated(measured.rate, `used on ${disk.service.split('@')[1]}`) : 'of logs and storages', address('nodes')),
     figure('Storage lag', slowest ? ms(slowest.lag_ms) : '–',
-      slowest ? `highest on ${slowest.service.split('@')[1]}` : 'of the slowest storage', address('nodes')),
-    figure('Rate limit', Number.isFinite(rate?.per_second) ? `${number(rate.per_second)}/s` : rate ? 'none' : '–', 'for commits', address('activity')),
-    standby ? standbyFigure(standby, address('backup'))
-      : figure('Backup', backup, continuous?.latest ? 'behind the cluster' : continuous ? 'no snapshot yet' : current('backup') && 'no continuous backup', address('backup')));
+      slowest ? dated(measured.rate, `highest on ${slowest.service.split('@')[1]}`) : 'of the slowest storage', address('nodes')),
+    figure('Rate limit', Number.isFinite(rate?.per_second) ? `${number(rate.per_second)}/s` : rate ? 'none' : '–',
+      dated(measured.rate, 'for commits'), address('activity')),
+    standby ? standbyFigure(standby, address('backup')) : backupFigure());
 }
 
 function drawNodes() {
@@ -63,6 +83,7 @@ function drawEvents() {
   update('overview-events', entries.length ? el('ol', { className: 'brief' }, ...entries.map(briefEntry)) : remark('No events are known.'));
 }
 
+watch(null, ['status'], keepMeasurements);
 watch(['overview'], ['status', 'top'], drawAttention);
 watch(['overview'], ['status', 'health', 'shards', 'backup'], drawFigures);
 watch(['overview'], ['status', 'nodes', 'health', 'resources'], drawNodes);

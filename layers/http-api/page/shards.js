@@ -2,9 +2,9 @@
 
 import { fromJson } from './bytes.js';
 import { address } from './router.js';
-import { current, errorOf, value, watch } from './state.js';
+import { current, errorOf, receivedAt, value, watch } from './state.js';
 import { readable } from './tuples.js';
-import { $, el, figure, note, number, plural, show, size, spaced, update } from './view.js';
+import { $, ago, el, figure, note, number, plural, show, size, spaced, update } from './view.js';
 
 /** The least widths, in pixels, of a label on the axis and of a block that is followed by a gap. */
 const LABEL_PX = 90;
@@ -32,7 +32,9 @@ function shortage({ shards }) {
 
 /** Returns the overview's card. */
 export function shardsFigure() {
-  if (!current('shards')) return figure('Shards', '–', errorOf('shards') && 'state unknown', address('shards'));
+  if (!value('shards')) return figure('Shards', '–', errorOf('shards') && 'state unknown', address('shards'));
+  if (errorOf('shards')) return figure('Shards', number(value('shards').shards.length), `as of ${ago(receivedAt('shards'))}`, address('shards'));
+
   const missing = shortage(current('shards'));
   const replication = value('health')?.census?.replication;
   const detail = missing ? el('span', { className: 'warn' }, missing) : replication && `replication ${replication}`;

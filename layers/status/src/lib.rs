@@ -10,6 +10,7 @@
 //! | `backups`, `standby`, `following`, `slow_requests`, `open_gateways`, `format_level`, `version_digits` | the findings about one subject each; `backups` also starts those layers' jobs and metrics |
 //! | `readiness`, `rejoin`, `foreman_contact` | the probes `/readyz` and `/rejoined` |
 //! | `events`, `sightings`, `outages` | read the history of events, and report to it |
+//! | `stored_config` | lists the rows of `\xff/system` as text |
 //! | `metrics`, `traffic`, `resource_history`, `user_usage` | the figures of scrapes, charts and reports |
 //! | `etcd_members`, `lookup` | the cluster as etcd's clients see it |
 //! | `recorded_users`, `credentials`, `client_certificates` | keep access in line with the coordinators' configuration |
@@ -67,6 +68,7 @@ mod space;
 mod stall;
 mod standby;
 pub mod start;
+pub mod stored_config;
 pub mod traffic;
 pub mod user_usage;
 mod version_digits;

@@ -242,6 +242,30 @@ def dead_gateway_leaves_nothing_that_looks_current(page: Page) -> None:
     page.until("the warning is gone", lambda: "These values" not in page.text("parameter-list"))
 
 
+def figures_outlast_a_stalled_recovery(page: Page) -> None:
+    def has_all_figures() -> bool:
+        return "Rate limit" in page.text("figures") and "\N{EN DASH}" not in page.text("figures")
+
+    page.open("overview")
+    page.until("every tile has a figure", has_all_figures)
+
+    # Unlike `rewriting`, this does not reload the page, which would forget the figures.
+    page.driver.execute_script("""
+        window.realFetch = fetch;
+        window.fetch = async (path, options) => {
+          if (/^.v1.(shards|backup)/.test(path)) return Response.json({ code: 'not_ready' }, { status: 503 });
+          const response = await realFetch(path, options);
+          if (path !== '/v1/status') return response;
+          const status = await response.json();
+          return Response.json({ ...status, director: { ...status.director, rate: null, data: null } });
+        }""")
+    page.until("every tile shows its age", lambda: page.text("figures").count("as of") == 6)
+    assert has_all_figures(), page.text("figures")
+
+    page.driver.execute_script("window.fetch = realFetch")
+    page.until("the figures are current again", lambda: "as of" not in page.text("figures"))
+
+
 def ages_follow_the_clock_of_the_cluster(page: Page) -> None:
     """The browser's clock is three hours ahead."""
     now = "Date.now() - 3 * 3600_000"
@@ -419,6 +443,7 @@ def main() -> None:
         timeline_is_readable_during_an_outage(page)
         nodes_are_listed_without_a_quorum(page)
         dead_gateway_leaves_nothing_that_looks_current(page)
+        figures_outlast_a_stalled_recovery(page)
         ages_follow_the_clock_of_the_cluster(page)
         overview_shows_limits_and_escapes_labels(page)
         cluster_without_users_may_be_closed(page)

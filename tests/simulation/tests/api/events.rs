@@ -62,6 +62,24 @@ async fn findings(client: &Client, kind: &str) -> Vec<ClusterEvent> {
 }
 
 #[test]
+fn an_administrator_reads_the_stored_configuration_as_text() {
+    on_nodes(3, async |bed, ada| {
+        set_grace(&ada, 321).await.json();
+        let text = ada.until(200, "GET /v1/config/stored").await.body;
+        let value = |name: &str| {
+            let start = format!("\\xff/system/{name}\t");
+            text.lines().find_map(|line| line.strip_prefix(&start)).expect(&text).to_owned()
+        };
+        assert_eq!(value("parameters/rejoin_grace_ms"), "321");
+        assert!(value("layout/sequencer").contains("sequencer-1@node-"), "{text}");
+        assert!(!text.contains("~events"), "{text}");
+
+        let bob = bed.add_user("bob", "", &["read"]).await;
+        assert_eq!(bob.send("GET /v1/config/stored").await.status, 403);
+    });
+}
+
+#[test]
 fn changes_name_their_author_and_only_administrators_read_them() {
     on_nodes(3, async |bed, ada| {
         set_grace(&ada.at(2).with("plinth-author", "somebody else"), 321).await.json();

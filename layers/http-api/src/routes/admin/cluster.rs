@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use http::HeaderMap;
+use plinth_access::errors::failed;
 use plinth_api::config::{
     ConfigPatch, PATCH_CONFIG, PatchQuery, PatchState, RAISE_LEVEL, RaiseLevel,
 };
@@ -22,6 +23,7 @@ use plinth_service::{
 };
 use plinth_status::coordinators::ASK;
 use plinth_status::format_level::lockout;
+use plinth_status::stored_config::list_rows;
 use plinth_system_config::{Feature, SystemConfig};
 use plinth_types::ServiceRef;
 use serde::Serialize;
@@ -29,6 +31,7 @@ use tokio::time::timeout;
 use utoipa_axum::routes;
 
 use crate::respond::served;
+use crate::routes::codes::READ;
 use crate::state::HttpGateway;
 
 /// How long the coordinators may take for an order.
@@ -98,6 +101,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
         .observer(routes!(status))
         .observer(routes!(resources))
         .observer(routes!(config).fails(LED))
+        .administrator(routes!(stored_config).fails(READ))
         .observer(routes!(layout).fails(&[ErrorCode::NotReady]))
         .observer(routes!(node_metrics).fails(&[ErrorCode::NotFound, ErrorCode::NotReady]))
         // Open like `/metrics` and `/v1/info`, or Prometheus would need the administrator's token.
@@ -166,6 +170,13 @@ async fn config(
         gateway.observer.coordinators.ask(&coordinator::CONFIG).await?;
     let tag = body.config_version;
     Ok(tagged(&asked, &tag, served(Answered { body: config_response(caller, body), served_by })))
+}
+
+/// Returns the configuration as the storages hold it: a line with the key and value of each system row.
+#[utoipa::path(get, path = "/v1/config/stored", operation_id = "get_stored_config", tag = "cluster",
+    responses((status = 200, content_type = "text/plain", body = String)))]
+async fn stored_config(State(gateway): State<HttpGateway>) -> Result<String, Failure> {
+    list_rows(&gateway.observer.readiness, gateway.engine.deadline()).await.map_err(failed)
 }
 
 async fn patch_config(
