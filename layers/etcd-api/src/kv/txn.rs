@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use plinth_access::activity::{Access, Subject};
-use plinth_api::ErrorCode;
+use plinth_api::{ErrorCode, Outcome};
 use plinth_data::engine::Scoped;
 use plinth_data::lease_ids::stored_lease_id;
 use plinth_data::leases::authorize_attachments;
@@ -185,7 +185,7 @@ async fn decide<'a, 'r>(
             }
             // Only a commit proves that reads at a cached version were current.
             Ok(plan) if stage == Stage::Cached && !plan.writes() => {}
-            Err(error) if stage == Stage::Cached && error.cause().is_none() => {}
+            Err(error) if stage == Stage::Cached && may_depend_on_reads(error) => {}
             Err(error) if is_conflict(error) && Instant::now() < deadline => {}
             _ => {
                 contender.finish(result.as_ref().is_ok_and(Plan::writes));
@@ -195,6 +195,17 @@ async fn decide<'a, 'r>(
 
         let is_too_old = result.is_err_and(|error| error.has_cause(ErrorCode::TransactionTooOld));
         contender.escalate(has_lost, is_too_old, deadline).await?;
+    }
+}
+
+/// Returns true if an attempt was refused for what it found or was about to write, as by a quota. A later version may select
+/// another branch.
+fn may_depend_on_reads(error: &Error) -> bool {
+    match error.cause() {
+        Some(Failure(problem)) => {
+            !problem.retryable && problem.code.outcome() == Outcome::NotCommitted
+        }
+        None => true,
     }
 }
 

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::harness::{Client, Testbed, simulate};
+use crate::updates::update;
 
 const SECOND: Duration = Duration::from_secs(1);
 const QUOTA: u64 = 1_000_000;
@@ -155,6 +156,32 @@ fn a_full_user_updates_and_deletes_through_both_apis_and_then_writes_again() {
         Ok(())
     });
     result.expect("a way out");
+}
+
+#[test]
+fn a_txn_is_not_refused_for_a_branch_that_only_a_cached_version_selects() {
+    // The key is `acme/next`.
+    let create = format!("POST /v3/kv/txn {}", update("YWNtZS9uZXh0", 0, &"v".repeat(16_000), 0));
+    let result = simulate(2, None, async move |bed| {
+        let acme = tenant(bed, 40_000).await.at(1);
+        assert_eq!(put(&acme, "large", 50_000).await, 200);
+        assert_eq!(put(&acme, "next", 1).await, 413);
+
+        for _ in 0..5 {
+            // The user's gateway caches a version without the key, and another gateway then creates it.
+            assert_eq!(acme.send("GET /v1/keys/acme/next").await.status, 404);
+            assert_eq!(put(&bed.service.at(0), "next", 1).await, 200);
+
+            let lost = acme.etcd().send(&create).await;
+            assert!(lost.status == 200 && lost.json()["succeeded"] != true, "{lost:?}");
+            bed.service.send("DELETE /v1/keys/acme/next").await.json();
+        }
+
+        let refused = acme.etcd().send(&create).await;
+        assert!(refused.body.contains("database space exceeded"), "{refused:?}");
+        Ok(())
+    });
+    result.expect("the failure branch");
 }
 
 #[test]
