@@ -1,5 +1,6 @@
 """Arithmetic and appends give the right result, or raise an error."""
 
+import uuid
 from typing import Any
 
 import plinth
@@ -42,3 +43,11 @@ def test_an_append_that_does_not_fit_is_refused(db: Any) -> None:
     batch.atomic("append_if_fits", "journal", "entry")
     with pytest.raises(plinth.RefusedError, match="does not fit"):
         db.commit(batch)
+
+
+def test_an_addition_returns_its_sum_also_when_it_is_repeated(db: Any) -> None:
+    name = uuid.uuid4().hex
+    assert db.add_and_get("tickets", 2, idempotency_key=name) == 2
+    assert db.add_and_get("tickets", -5) == -3
+    assert db.add_and_get("tickets", 2, idempotency_key=name) == 2
+    assert db.get_int("tickets") == -3

@@ -14,6 +14,16 @@ import pytest
 from conftest import PATIENCE, Cluster, eventually, intercept
 
 
+def test_an_update_keeps_the_lease(db: Any) -> None:
+    with db.lease(60) as lease:
+        db.put("worker", "idle", lease=lease)
+        db.put("worker", "busy", keep_lease=True)
+        assert db.get("worker") == b"busy"
+    assert db.get("worker") is None
+    with pytest.raises(plinth.RefusedError, match="key_not_found"):
+        db.put("worker", "idle", keep_lease=True)
+
+
 def test_keys_share_a_lease(db: Any, database: plinth.Database) -> None:
     with db.lease(60) as lease:
         db.put("a", "1", lease=lease)

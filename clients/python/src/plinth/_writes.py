@@ -54,11 +54,24 @@ class Writes(ABC):
     @abstractmethod
     def _mutate(self, name: str, **arguments: object) -> None: ...
 
-    def put(self, key: Key, value: Data, ttl: Ttl | None = None, *, lease: AnyLease | str | None = None) -> None:
-        """Sets a key. It expires after `ttl`, rounded up to seconds, or with `lease`, unless it is set again."""
-        expiry = {} if ttl is None else {"ttl": f"{ttl_seconds(ttl)}s"}
+    def put(
+        self,
+        key: Key,
+        value: Data,
+        ttl: Ttl | None = None,
+        *,
+        lease: AnyLease | str | None = None,
+        keep_lease: bool = False,
+    ) -> None:
+        """Sets a key. It expires after `ttl`, rounded up to seconds, or with `lease`, unless it is set again.
+
+        With `keep_lease`, the key must exist, and expires when it would have.
+        """
+        expiry: Json = {} if ttl is None else {"ttl": f"{ttl_seconds(ttl)}s"}
         if lease is not None:
             expiry["lease"] = lease if isinstance(lease, str) else lease.id
+        if keep_lease:
+            expiry["keep_lease"] = True
         self._mutate("set", key=key_json(key), value=to_json(value), **expiry)
 
     def delete(self, key: Key) -> None:
@@ -154,9 +167,10 @@ def single_put(
     version: int | None = None,
     ttl: Ttl | None = None,
     lease: AnyLease | str | None = None,
+    keep_lease: bool = False,
 ) -> Batch:
     batch = _checked(key, expected, version)
-    batch.put(key, value, ttl, lease=lease)
+    batch.put(key, value, ttl, lease=lease, keep_lease=keep_lease)
     return batch
 
 

@@ -11,7 +11,7 @@ from plinth._async.lock import AsyncLock
 from plinth._async.transaction import AsyncTransaction
 from plinth._async.watch import AsyncWatch
 from plinth._core import reads
-from plinth._core.commits import commit_batch
+from plinth._core.commits import add_and_get, commit_batch
 from plinth._core.gateways import Gateways
 from plinth._core.lease import LeaseHolder
 from plinth._core.listing import Listing
@@ -152,13 +152,14 @@ class AsyncDatabase:
         version: int | None = None,
         ttl: Ttl | None = None,
         lease: AnyLease | str | None = None,
+        keep_lease: bool = False,
         idempotency_key: str | None = None,
     ) -> Commit:
         """Sets a key.
 
         See `Database.put`.
         """
-        return await self.commit(single_put(key, value, expected, version, ttl, lease), idempotency_key)
+        return await self.commit(single_put(key, value, expected, version, ttl, lease, keep_lease), idempotency_key)
 
     async def delete(
         self,
@@ -182,6 +183,10 @@ class AsyncDatabase:
     async def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
         """Adds to a counter, which `get_int` reads."""
         return await self.commit(single_add(key, number), idempotency_key)
+
+    async def add_and_get(self, key: Key, number: int, *, idempotency_key: str | None = None) -> int:
+        """Adds to a counter and returns the sum. Unlike `add`, this reads the key, so racing calls take turns."""
+        return await add_and_get(self._gateways, key, number, idempotency_key)
 
     async def append(self, prefix: Key, value: Data, *, idempotency_key: str | None = None) -> Commit:
         """Sets a new key below the prefix, as `Batch.append` does. The key contains the result's `versionstamp`."""

@@ -10,7 +10,7 @@ from plinth._blocking.lock import Lock
 from plinth._blocking.transaction import Transaction, run_blocking
 from plinth._blocking.watch import Watch
 from plinth._core import reads
-from plinth._core.commits import commit_batch
+from plinth._core.commits import add_and_get, commit_batch
 from plinth._core.gateways import Gateways
 from plinth._core.lease import LeaseHolder
 from plinth._core.listing import Listing
@@ -157,6 +157,7 @@ class Database:
         version: int | None = None,
         ttl: Ttl | None = None,
         lease: AnyLease | str | None = None,
+        keep_lease: bool = False,
         idempotency_key: str | None = None,
     ) -> Commit:
         """Sets a key.
@@ -164,9 +165,10 @@ class Database:
         If given, `expected` must be the current value (None for absent) and `version` that of the last change;
         otherwise `CheckFailedError` is raised. The key expires after `ttl` or with `lease`, unless it is set again
         first. A TTL is a number of seconds or a `timedelta`, and is rounded up to whole seconds. Calls with the same
-        `idempotency_key` take effect once within 24 hours.
+        `idempotency_key` take effect once within 24 hours. With `keep_lease`, the key must exist, and expires when it
+        would have.
         """
-        return self.commit(single_put(key, value, expected, version, ttl, lease), idempotency_key)
+        return self.commit(single_put(key, value, expected, version, ttl, lease, keep_lease), idempotency_key)
 
     def delete(
         self,
@@ -190,6 +192,10 @@ class Database:
     def add(self, key: Key, number: int, *, idempotency_key: str | None = None) -> Commit:
         """Adds to a counter, which `get_int` reads."""
         return self.commit(single_add(key, number), idempotency_key)
+
+    def add_and_get(self, key: Key, number: int, *, idempotency_key: str | None = None) -> int:
+        """Adds to a counter and returns the sum. Unlike `add`, this reads the key, so racing calls take turns."""
+        return block(add_and_get(self._gateways, key, number, idempotency_key))
 
     def append(self, prefix: Key, value: Data, *, idempotency_key: str | None = None) -> Commit:
         """Sets a new key below the prefix, as `Batch.append` does. The key contains the result's `versionstamp`."""
