@@ -22,6 +22,29 @@ async fn what_a_service_serves_is_what_is_committed() {
     }
 }
 
+#[tokio::test]
+async fn applications_get_a_document_with_only_their_operations() {
+    let services = Services::start().await.expect("services");
+    let mut urls = services.urls();
+    let (_, url) = urls.find(|(kind, _)| kind.to_string() == "gateway").expect("a gateway");
+    let answer = client().get(format!("{url}/openapi/application.json")).send().await;
+    let served = answer.expect("an answer").text().await.expect("a text");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../openapi/application.json");
+    assert!(served == std::fs::read_to_string(path).expect("a file"), "run `cargo xtask openapi`");
+
+    let document: Value = serde_json::from_str(&served).expect("JSON");
+    let paths = document["paths"].as_object().expect("paths");
+    let operations = paths.values().map(|item| item.as_object().expect("operations").len());
+    assert_eq!(operations.sum::<usize>(), 30);
+    for rest in served.split("#/components/schemas/").skip(1) {
+        let name = rest.split('"').next().expect("a name");
+        assert!(document["components"]["schemas"][name].is_object(), "{name}");
+    }
+    for words in ["format level", "earlier release", "older release", "legacy"] {
+        assert!(!served.to_lowercase().contains(words), "{words}");
+    }
+}
+
 #[test]
 fn every_operation_is_named_once_and_says_how_it_fails() {
     for (kind, document) in documents() {

@@ -8,8 +8,8 @@ use plinth_test_processes::{Cluster, executable, python};
 
 use crate::Outcome;
 
-/// Generates a package `plinth_client`. Everything but the endless stream has its place in it.
-fn generate(into: &Path) -> Outcome {
+/// Generates a package `plinth_client` from a document in `openapi/`. Everything but the endless stream has its place in it.
+pub(crate) fn generate(document: &str, into: &Path) -> Outcome {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let config = into.join("config.json");
     // Nobody reads it, so it needs no formatting.
@@ -19,7 +19,7 @@ fn generate(into: &Path) -> Outcome {
         .arg("--config")
         .arg(config)
         .arg("--path")
-        .arg(root.join("openapi/gateway.json"))
+        .arg(root.join("openapi").join(document))
         .arg("--output-path")
         .arg(into.join("plinth_client"))
         .output()?;
@@ -34,7 +34,7 @@ fn generate(into: &Path) -> Outcome {
 fn a_generated_client_works() -> Outcome {
     let directory = tempfile::tempdir()?;
     let package = tempfile::tempdir()?;
-    generate(package.path())?;
+    generate("gateway.json", package.path())?;
     let cluster = Cluster::start(directory.path())?;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/generated_client.py");
     let output = Command::new(python()?)

@@ -13,6 +13,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::Outcome;
+use crate::clients::generate;
 
 /// An example that says twice a second how much it has done: `17 transfers, 3 audits`.
 struct Example {
@@ -155,6 +156,60 @@ fn the_bank_in_python() -> Outcome {
 }
 
 #[test]
+fn the_bank_through_a_generated_client() -> Outcome {
+    let package = tempfile::tempdir()?;
+    generate("application.json", package.path())?;
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
+
+    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let path = std::env::join_paths([package.path(), &here.join("../../examples/python")])?;
+    let mut command = Command::new(python()?);
+    command.arg("-B").arg(here.join("python/generated_bank.py")).arg(cluster.gateway()?);
+    command.env("PYTHONPATH", path);
+    let closed = through_a_recovery(&cluster, command)?;
+    the_bank_is_whole(&cluster, &closed)?;
+    cluster.stop()
+}
+
+#[test]
+fn the_scheduler_finishes_each_job_once_despite_a_lost_worker_and_leader() -> Outcome {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/python/scheduler.py");
+    ensure!(std::fs::read_to_string(&script)?.lines().count() < 100);
+    let directory = tempfile::tempdir()?;
+    let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
+    let start = |name: &str, jobs: std::ops::Range<u32>| -> anyhow::Result<Candidate> {
+        let mut command = Command::new(python()?);
+        command.arg(&script).arg(cluster.gateway()?).arg(name).stdout(Stdio::null());
+        Ok(Candidate(command.args(jobs.map(|job| job.to_string())).spawn()?))
+    };
+
+    // The first leader assigns jobs to a worker that never does any.
+    let idle = format!("{}/v1/keys/workers/a-idle", cluster.gateway()?);
+    cluster.http().put(&idle).body("a-idle").send()?.error_for_status()?;
+    let leader = start("ada", 0..10)?;
+    eventually("an assignment", || {
+        ensure!(!texts(&cluster, "assigned/a-idle/")?.is_empty());
+        Ok(())
+    })?;
+    drop(leader);
+    cluster.http().delete(&idle).send()?.error_for_status()?;
+
+    // Some jobs are submitted twice.
+    let workers = [start("bert", 5..20)?, start("cleo", 15..30)?];
+    eventually("the end of all jobs", || {
+        let states = texts(&cluster, "jobs/")?;
+        ensure!(states == ["done"; 30], "{states:?}");
+        Ok(())
+    })?;
+    let finished = format!("{}/v1/keys/finished?as=counter", cluster.gateway()?);
+    ensure!(cluster.http().get(finished).send()?.text()? == "30");
+    ensure!(texts(&cluster, "queue/")?.is_empty() && texts(&cluster, "assigned/")?.is_empty());
+    drop(workers);
+    cluster.stop()
+}
+
+#[test]
 fn small_programs_in_python() -> Outcome {
     let directory = tempfile::tempdir()?;
     let cluster = Cluster::start_with(directory.path(), &["--no-jaeger"])?;
@@ -183,7 +238,7 @@ fn small_programs_in_python() -> Outcome {
     cluster.stop()
 }
 
-/// A running `leader.sh`, which is killed when it is dropped.
+/// A running `leader.sh` or `scheduler.py`, which is killed when it is dropped.
 struct Candidate(Child);
 
 impl Drop for Candidate {

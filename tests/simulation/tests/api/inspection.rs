@@ -171,7 +171,8 @@ fn a_prefix_is_deleted_unless_it_is_empty_or_ambiguous() {
             fill(client, prefix, 3, None).await;
         }
 
-        for rest in ["", "?prefix", "?prefix=", "?prefix=a&to=b", "/a/?prefix=true", "/a?recurse"] {
+        for rest in ["", "?prefix", "?prefix=", "?prefix=a&from=", "/a/?prefix=true", "/a?recurse"]
+        {
             let reply = client.send(&format!("DELETE /v1/keys{rest}")).await;
             assert!(reply.status == 400 && reply.body.contains("prefix"), "{rest}: {reply:?}");
         }

@@ -3,6 +3,7 @@
 mod accounts;
 mod activity;
 mod allocations;
+mod applications;
 mod backup_writer;
 mod batched_renewals;
 mod busy_leases;
