@@ -58,6 +58,7 @@ fn the_commands_of_the_manual_succeed() -> Outcome {
     let pages: &[(&str, &[&str])] = &[
         ("docs/reference/cli.md", &["Keys", "Conditions", "Transactions", "Scripts"]),
         ("docs/operate/nodes.md", &["Nodes"]),
+        ("docs/develop/modelling.md", &["Key design", "Indexes", "Queues", "Counters"]),
         ("docs/develop/locks.md", &["Leases", "Take a lock"]),
         ("docs/develop/watches.md", &["Read an earlier version", "Watch a prefix"]),
         (
