@@ -30,7 +30,7 @@ def post(path: str, **body: Any) -> Any:
             if problem["code"] == "check_failed":
                 return None
             if not problem["retryable"]:
-                sys.exit(problem["detail"])  # for example, this worker's lease has expired
+                sys.exit(str(problem["detail"]))  # for example, this worker's lease has expired
         except (OSError, http.client.HTTPException):
             pass
         time.sleep(0.2)

@@ -67,7 +67,7 @@ class Writes(ABC):
 
         With `keep_lease`, the key must exist, and expires when it would have.
         """
-        expiry: Json = {} if ttl is None else {"ttl": f"{ttl_seconds(ttl)}s"}
+        expiry: dict[str, object] = {} if ttl is None else {"ttl": f"{ttl_seconds(ttl)}s"}
         if lease is not None:
             expiry["lease"] = lease if isinstance(lease, str) else lease.id
         if keep_lease:
