@@ -5,7 +5,7 @@
 //! needs no old revision, however long it takes, and etcd may compact meanwhile.
 //!
 //! A page is written as its difference from the cluster's rows. The same steps thus repair a copy
-//! whose watch etcd has compacted.
+//! whose watch etcd has compacted, or whose etcd was restored from a snapshot.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,6 +29,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Client, RANGE, WINDOW_BYTES, has_status, unusable};
+use crate::continuity::{Fingerprint, continues};
 use crate::holder::Holder;
 use crate::state::{FollowJob, Load, from_json, own_key, own_rows, set_json};
 use crate::translate::{check_fits, imported_key, version};
@@ -43,6 +44,9 @@ const PAGE_KEYS: usize = 5_000;
 const PAGE_RETRY: Duration = Duration::from_millis(200);
 /// The interval at which the summary of changes is stored. The next holder replays the rest.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Stands for etcd's oldest revision if no revision of the copy can be trusted.
+const ALL_COMPACTED: i64 = i64::MAX;
 
 /// In etcd's ranges, a zero byte stands for the first key, and for the absence of an end.
 const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
@@ -75,7 +79,7 @@ pub(crate) async fn follow(holder: &Holder<'_>) -> Result<Infallible, Error> {
             commit.mutations.push(Mutation::ClearRange(own_rows("unfit/")));
             commit.mutations.push(Mutation::Clear { key: own_key("changes") });
             let restart = |job: &mut FollowJob| {
-                (job.revision, job.is_partial) = (latest, false);
+                (job.revision, job.is_partial, job.newest_event) = (latest, false, None);
                 (job.load, job.loss_floor) = (Some(Load::default()), loss_floor);
             };
             holder.commit(commit, restart).await?;
@@ -138,6 +142,14 @@ async fn until_compacted(holder: &Holder<'_>, connection: &Connection) -> Result
                 next = watch.next::<WatchResponse>().now_or_never();
             }
         }
+
+        let (known, applied) = (holder.claim.job().await.newest_event, *holder.applied.borrow());
+        if !continues(&events, applied, known) {
+            tracing::warn!(applied, "etcd's history differs from the copy, which is loaded again");
+            return Ok(ALL_COMPACTED);
+        }
+        let newest = known.max(events.last().map(Fingerprint::of));
+        holder.claim.edit(|job| job.newest_event = newest).await;
         apply(holder, events, &mut next_summary).await?;
     }
 }

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `rules` | the stages of the switch, and what a gateway does with a response in each; no I/O |
 //! | `writers` | tells forwarded writes from direct ones; no I/O |
+//! | `continuity` | notices that etcd's history is no longer the copied one; no I/O |
 //! | [`translate`] | turns etcd's keys and users into those of an import; no I/O |
 //! | [`endpoint`] | reaches one member, with TLS; `plinth import` uses it too |
 //! | `client` | calls etcd as the follower's own user, at any member |
@@ -41,6 +42,7 @@
 
 mod accounts;
 mod client;
+mod continuity;
 pub mod endpoint;
 mod follower;
 mod holder;

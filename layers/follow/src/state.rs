@@ -11,6 +11,7 @@ use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Value, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::continuity::Fingerprint;
 use crate::rules::{Event, Stage, advance};
 use crate::translate::version;
 
@@ -122,6 +123,8 @@ pub(crate) struct FollowJob {
     pub(crate) revision: i64,
     /// True while the keys also have a part of the next revision, which was too large for one commit.
     pub(crate) is_partial: bool,
+    /// The newest event that etcd has sent since the load began.
+    pub(crate) newest_event: Option<Fingerprint>,
     pub(crate) load: Option<Load>,
     /// The cluster's loss floor when the load began. A manual recovery may have emptied shards since.
     pub(crate) loss_floor: Option<Version>,

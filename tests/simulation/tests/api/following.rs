@@ -40,7 +40,7 @@ fn is_in(state: &'static str) -> impl Fn(&Value) -> bool {
     move |response| response["etcd"]["state"] == state && response["etcd"]["error"].is_null()
 }
 
-/// Follows etcd through an outage in which it compacts, and for longer than its lease lasts.
+/// Follows etcd through a compaction and a restore that it misses, and for longer than its lease lasts.
 async fn follow(bed: &Testbed, etcd: &Etcd) {
     for number in 0..OLD_KEYS {
         etcd.change(EventType::Put, format!("old/{number}").into(), 0);
@@ -57,6 +57,18 @@ async fn follow(bed: &Testbed, etcd: &Etcd) {
     etcd.change(EventType::Delete, "old/7".into(), 0);
     etcd.change(EventType::Put, "missed".into(), 0);
     etcd.compacted.set(etcd.revision());
+    etcd.is_down.set(false);
+
+    // The restored etcd is at the copied revision again when the job returns.
+    etcd.change(EventType::Put, "undone".into(), 0);
+    let copied = json!(etcd.revision().to_string());
+    let has_copied =
+        |state: &Value| is_in("following")(state) && state["etcd"]["revision"] == copied;
+    bed.service.until_json(STATE, has_copied).await;
+    etcd.is_down.set(true);
+    bed.service.until_json(STATE, |state| !state["etcd"]["error"].is_null()).await;
+    etcd.undo();
+    etcd.change(EventType::Put, "redone".into(), 0);
     etcd.is_down.set(false);
 
     sleep(35 * SECOND).await;
@@ -158,6 +170,8 @@ async fn move_under_load(bed: &Testbed, etcd: &Etcd, fault: Fault) -> anyhow::Re
     let old = bed.anonymous.until(200, "GET /v1/keys?prefix=old/").await.json();
     assert_eq!(old["items"].as_array().map(Vec::len), Some(OLD_KEYS - 1));
     bed.anonymous.until(200, "GET /v1/keys/missed").await;
+    bed.anonymous.until(200, "GET /v1/keys/redone").await;
+    bed.anonymous.until(404, "GET /v1/keys/undone").await;
     bed.anonymous.until(404, "GET /v1/keys/leased").await;
 
     etcd.change(EventType::Put, "later".into(), 0);

@@ -66,6 +66,11 @@ impl Etcd {
         self.history.borrow_mut().push(Event { kind: kind.into(), kv: Some(pair), prev_kv: None });
     }
 
+    /// Returns to the previous revision, as a restore from a snapshot does.
+    pub(super) fn undo(&self) {
+        self.history.borrow_mut().pop();
+    }
+
     fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Status> {
         let mut response = RangeResponse { header: self.header(), ..RangeResponse::default() };
         if request.count_only {
