@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::client::{Client, unusable};
+use crate::renewers::Renewers;
 use crate::state::{FollowJob, from_json, own_key};
 use crate::translate::version;
 use crate::writers::Writers;
@@ -27,6 +28,7 @@ pub(crate) struct Holder<'a> {
     /// The revision that both the keys and `changes` have reached.
     pub(crate) applied: watch::Sender<i64>,
     pub(crate) writers: Mutex<Writers>,
+    pub(crate) renewers: Mutex<Renewers>,
     /// Since when `writers` has seen etcd's revisions.
     pub(crate) began: Instant,
 }
@@ -53,6 +55,7 @@ impl<'a> Holder<'a> {
             applied: watch::Sender::new(changes.through.0.cast_signed()),
             changes: Mutex::new(changes),
             writers: Mutex::new(Writers::after(latest)),
+            renewers: Mutex::new(Renewers::new(Instant::now())),
             began: Instant::now(),
         })
     }

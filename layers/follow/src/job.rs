@@ -136,6 +136,7 @@ async fn read_reports(holder: &Holder<'_>) -> Result<Infallible, Error> {
         for row in page.rows {
             let report: Report = from_json(&row.value).unwrap_or_default();
             holder.writers.lock().claim(&report, now);
+            holder.renewers.lock().claim(&report.renewals, now);
             refused_calls += report.refused_calls;
             refused_call = report.refused_call.or(refused_call);
             commit.mutations.push(Mutation::Clear { key: row.key });

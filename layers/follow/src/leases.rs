@@ -15,6 +15,7 @@ use plinth_etcd::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use plinth_types::Key;
+use tokio::time::Instant;
 
 use crate::client::unusable;
 use crate::holder::Holder;
@@ -43,17 +44,19 @@ impl Leases {
     }
 
     /// Makes the cluster's leases those of etcd, and returns etcd's revision before they were listed.
-    /// With `rechecks`, it also asks for the TTLs that it knows, since a client may reuse an id.
+    /// With `rechecks`, it also asks for the TTLs that it knows, since a client may reuse an id, and
+    /// thereby measures when each lease was renewed.
     pub(crate) async fn copy(&mut self, holder: &Holder<'_>, rechecks: bool) -> Result<i64, Error> {
         // A member lists the leases that it has applied, so it must first serve a linearizable read.
         let etcd = holder.etcd;
         let connection = etcd.shared().await.map_err(unusable)?;
-        let revision = etcd.probe(&connection).await.map_err(unusable)?.revision;
+        let header = etcd.probe(&connection).await.map_err(unusable)?;
         let (method, request) = ("/etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {});
         let listed: LeaseLeasesResponse =
             etcd.call_on(&connection, method, &request).await.map_err(unusable)?;
 
         let ids: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
+        holder.renewers.lock().list(&ids, header.raft_term, Instant::now());
         let ended = self.0.keys().filter(|id| !ids.contains(*id));
         let mut changes: Vec<(i64, Option<Ttl>)> = ended.map(|id| (*id, None)).collect();
         let asked: Vec<i64> =
@@ -82,7 +85,7 @@ impl Leases {
             self.store(holder, changes).await?;
         }
         holder.claim.edit(|job| job.lease_obstacle = obstacle).await;
-        Ok(revision)
+        Ok(header.revision)
     }
 
     /// Replaces or removes leases. Their keys leave with etcd's own events.
@@ -116,10 +119,12 @@ impl Leases {
 /// Returns a lease's TTL, or 0 if it has ended.
 async fn granted_seconds(holder: &Holder<'_>, id: i64) -> Result<u64, Error> {
     let request = LeaseTimeToLiveRequest { id, keys: false };
+    let asked = Instant::now();
     let response: LeaseTimeToLiveResponse = holder
         .etcd
         .call("/etcdserverpb.Lease/LeaseTimeToLive", &request)
         .await
         .map_err(unusable)?;
+    holder.renewers.lock().measure(id, response.granted_ttl, response.ttl, asked);
     Ok(response.granted_ttl.max(0).unsigned_abs())
 }

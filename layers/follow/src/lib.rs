@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `rules` | the stages of the switch, and what a gateway does with a response in each; no I/O |
 //! | `writers` | tells forwarded writes from direct ones; no I/O |
+//! | `renewers` | tells forwarded renewals from direct ones; no I/O |
 //! | `continuity` | notices that etcd's history is no longer the copied one; no I/O |
 //! | [`translate`] | turns etcd's keys and users into those of an import; no I/O |
 //! | [`endpoint`] | reaches one member, with TLS; `plinth import` uses it too |
@@ -49,6 +50,7 @@ mod holder;
 mod job;
 mod keys;
 mod leases;
+mod renewers;
 mod rules;
 mod state;
 mod switch;

@@ -110,6 +110,9 @@ async fn prepare(holder: &Holder<'_>, switch: &Switch, leases: &mut Leases) -> R
     {
         sleep(POLL).await;
     }
+    if !switch.is_forced {
+        check_renewals(holder).await?;
+    }
 
     let deadline = Instant::now() + CATCH_UP;
     while !has_current_users(holder).await? && Instant::now() < deadline {
@@ -119,6 +122,24 @@ async fn prepare(holder: &Holder<'_>, switch: &Switch, leases: &mut Leases) -> R
     catch_up(holder, revision, CATCH_UP).await?;
     check(holder, switch.is_forced).await?;
     step(holder, switch, Event::Close, None).await
+}
+
+/// Refuses the switch if a measured renewal is not in the gateways' reports, which may be on their way.
+async fn check_renewals(holder: &Holder<'_>) -> Result<(), Error> {
+    let deadline = Instant::now() + REPORT_TIME;
+    loop {
+        let direct = holder.renewers.lock().unexplained();
+        let Some(id) = direct.first() else { return Ok(()) };
+        if Instant::now() >= deadline {
+            let count = direct.len();
+            return Err(Error::Refused(format!(
+                "clients still renew leases at etcd directly, such as {id:016x} ({count} in all), and would keep locks that \
+                 this cluster gives to others; see its keys with `etcdctl lease timetolive --keys`, and give its client \
+                 this cluster's endpoints, or add --force"
+            )));
+        }
+        sleep(POLL).await;
+    }
 }
 
 /// Fences etcd, and opens the cluster with its last state. Returns false if that must be repeated.

@@ -271,6 +271,11 @@ impl Upstream {
         self.report.lock().contenders.insert(key);
     }
 
+    /// Claims the renewal of a lease, which is about to be forwarded.
+    pub fn note_renewal(&self, id: i64) {
+        self.report.lock().renewals.insert(id);
+    }
+
     /// Counts a call that etcd has accepted, and that this cluster would have refused.
     pub fn note_refusal(&self, reason: String) {
         let mut report = self.report.lock();

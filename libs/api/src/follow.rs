@@ -24,7 +24,7 @@ pub struct FollowRequest {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct SwitchRequest {
-    /// Switch although clients write to etcd directly. etcd refuses their writes from then on.
+    /// Switch although clients write or renew leases at etcd directly. etcd refuses their writes from then on.
     pub force: bool,
     /// End the switch in progress instead, so that etcd serves again.
     pub cancel: bool,

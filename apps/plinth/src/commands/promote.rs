@@ -24,7 +24,7 @@ use crate::shared::standby::{poll, print, read_role, role_now};
 #[command(after_help = "\
 Run it at the standby. Without --force, the primary steps down, hands over its last commits and becomes the standby.
 
-At a cluster that follows an etcd, it ends the forwarding and makes etcd refuse writes. --force then proceeds although clients still write to etcd directly.
+At a cluster that follows an etcd, it ends the forwarding and makes etcd refuse writes. --force then proceeds although clients still write or renew leases at etcd directly.
 
 Interrupting the command does not end the promotion, and repeating it is safe. At a primary it does nothing, and exits with 0.")]
 pub struct PromoteArgs {

@@ -63,6 +63,7 @@ impl Forwarding {
         let principal = self.call.admit_renewal(Effect::Read).await?.principal().at_etcd();
         let needs = Needs::of_lease(Permission::Write, request.id, Outcome::Renewed);
         needs.check(&principal, &self.upstream).await?;
+        self.upstream.note_renewal(request.id);
 
         // etcd ends the stream after its only request, so this is as good as a unary call.
         let mut response: Option<LeaseKeepAliveResponse> =
