@@ -141,20 +141,27 @@ async fn install(
     }
 
     let topology = holder.env.topology()?;
-    let installation = Installation::plan(accounts, None, &topology, gatekeeper)
+    let config = &topology.live.recorded.config;
+    let job = holder.claim.job().await;
+    let mut admitted = accounts.clone();
+    let mut warnings = Vec::new();
+    if job.accounts.is_some() {
+        warnings = leave_out_administrators(&mut admitted, &copied, config);
+    }
+
+    let installation = Installation::plan(&admitted, None, &topology, gatekeeper)
         .map_err(|failure| Error::Refused(failure.0.detail.clone()))?;
     let Some(change) = installation.change.clone() else {
         return Ok(installation.outcome().warnings);
     };
 
     // The names are stored first, so that the next holder removes what this one installs.
-    copied.users.extend(accounts.users.keys().cloned());
+    copied.users.extend(admitted.users.keys().cloned());
     copied.roles.extend(accounts.roles.keys().cloned());
     let mut commit = RawCommit::default();
     commit.mutations.push(set_json(own_key("accounts"), &copied));
     holder.commit(commit, |_| {}).await?;
 
-    let config = &topology.live.recorded.config;
     let mut changes = vec![change];
     changes.extend(removals(copied, accounts, config));
 
@@ -168,8 +175,27 @@ async fn install(
     }
 
     // Later copies find etcd's own users here, which is no news.
-    let earlier = holder.claim.job().await.warnings;
-    Ok(if is_first { installation.outcome().warnings } else { earlier })
+    warnings.extend(if is_first { installation.outcome().warnings } else { job.warnings });
+    Ok(warnings)
+}
+
+/// Removes the users whose passwords would begin to administer the cluster, and returns a warning
+/// for each. An administrator has ordered the first copy, but etcd's root decides the later ones.
+fn leave_out_administrators(
+    accounts: &mut ImportedAccounts,
+    copied: &CopiedNames,
+    config: &Config,
+) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (name, user) in config.users.iter().filter(|(_, user)| user.administers()) {
+        let has_etcds_password = copied.users.contains(name) && user.password.is_some();
+        if !has_etcds_password && accounts.users.remove(name).is_some() {
+            warnings.push(format!(
+                "leaving out etcd's user {name}, because an administrator of this cluster has that name"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Returns the changes that remove what etcd no longer has. A user of the cluster's own stays.

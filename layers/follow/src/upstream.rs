@@ -266,6 +266,12 @@ impl Upstream {
         Ok(self.settle(Outcome::Repeatable).await? == Verdict::Deliver)
     }
 
+    /// Returns false if callers are admitted by the cluster's own users, which say nothing about etcd's.
+    #[must_use]
+    pub const fn copies_users(&self) -> bool {
+        self.following.copies_users
+    }
+
     /// Claims the write that etcd will make for a contender of a lock or an election.
     pub fn note_contender(&self, key: Key) {
         self.report.lock().contenders.insert(key);

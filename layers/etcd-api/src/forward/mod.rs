@@ -108,6 +108,7 @@ impl Forwarding {
             "Election/Leader" => unary!(LeaderRequest => LeaderResponse, needs::leader),
             "Election/Observe" => Box::pin(self.observe(input)),
             "Election/Resign" => unary!(ResignRequest => ResignResponse, needs::resign),
+            name if name.starts_with("Auth/") && !self.upstream.copies_users() => (self.run_here)(self.call, input),
             "Auth/AuthEnable" | "Auth/AuthDisable" => unary!(AuthEmptyRequest => AuthChangeResponse, needs::root),
             "Auth/UserAdd" => unary!(AuthUserAddRequest => AuthChangeResponse, needs::root),
             "Auth/UserDelete" | "Auth/RoleAdd" => unary!(AuthNameRequest => AuthChangeResponse, needs::root),

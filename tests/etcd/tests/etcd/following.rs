@@ -137,8 +137,11 @@ fn users_are_copied_and_keep_to_their_grants() -> Outcome {
     }
     source.run(&["compare"])?;
 
-    root.run(&["user", "delete", "ann"])?;
+    // etcd's root does not administer the cluster, and cannot give its administrator a password.
+    plinth.cli.run(&["users", "add", "operator", "--administer"])?;
+    run(&root, &["user add operator:taken", "user grant-role operator root", "user delete ann"])?;
     eventually("ann is removed", || ann.fails(&["get", "a/1"], "authentication failed"))?;
+    anonymous.with(&["--user=operator:taken"]).fails(&["get", "a/1"], "authentication failed")?;
     eventually("the switch", || plinth.cli.run(&["promote"]))?;
     assert_eq!(root.run(&["get", "a/1", "--print-value-only"])?, "v");
     Ok(())
@@ -198,5 +201,17 @@ fn the_switch_is_refused_while_a_holder_renews_its_lease_at_etcd() -> Outcome {
     etcdctl(&plinth.url())?.run(&renewal)?;
     cli.run(&["promote"])?;
     assert_eq!(cli.run(&["get", "lock/holder"])?, "v");
+    Ok(())
+}
+
+#[test]
+fn nobody_changes_etcds_users_through_a_cluster_that_leaves_them_out() -> Outcome {
+    let (plinth, etcd) = (Plinth::dev()?, Etcd::start(&[])?);
+    plinth.cli.run(&["follow", "--from-etcd", &etcd.url, "--no-users"])?;
+
+    let gateway = etcdctl(&plinth.url())?;
+    eventually("calls are forwarded", || gateway.run(&["put", "key", "v"]))?;
+    gateway.run(&["user", "add", "ann:secret"])?;
+    assert_eq!(etcdctl(&etcd.url)?.run(&["user", "list"])?, "");
     Ok(())
 }
