@@ -6,7 +6,7 @@
 //! | the watch resumes after a revision | it continues if |
 //! |---|---|
 //! | above the one that the cluster has | never: the client may have seen changes that were left behind |
-//! | that this cluster has used itself | never: the client may have watched this cluster while it was empty |
+//! | that this cluster has used itself, unless it is etcd's last | never: the client may have watched this cluster while it was empty |
 //! | that the summary reaches | no key in its range was deleted since, and none was written |
 //! | that etcd had compacted | it has one key, whose row is old enough |
 //!
@@ -121,10 +121,11 @@ impl EtcdHistory {
 
     fn judge(&self, range: &KeyRange, after: Version) -> Verdict {
         let EtcdChanges { prefix, since, through, writes, deletions } = &self.changes;
-        if after > *through
-            || self.own_revisions.contains(&after)
-            || !KeyRange::of_prefix(prefix).covers(range)
-        {
+
+        // Each recovery adds 100 million to the cluster's own revisions, so they can span all of an old etcd's. But an empty
+        // cluster reports only one for each epoch, and a client that names exactly etcd's last revision has it from etcd.
+        let may_be_own = after < *through && self.own_revisions.contains(&after);
+        if after > *through || may_be_own || !KeyRange::of_prefix(prefix).covers(range) {
             return Verdict::Changed;
         }
 
@@ -200,6 +201,14 @@ mod tests {
                 if continues { Verdict::UnchangedIfRowsAreOld(vec![]) } else { Verdict::Changed };
             assert_eq!(verdict, expected, "{prefix} after {after}");
         }
+    }
+
+    #[test]
+    fn etcds_last_revision_counts_even_among_the_clusters_own() {
+        let history = EtcdHistory { own_revisions: Version(50)..=Version(500), ..history() };
+        let range = KeyRange::of_prefix(&"p/quiet/".into());
+        assert_eq!(history.judge(&range, Version(89)), Verdict::Changed);
+        assert_eq!(history.judge(&range, Version(90)), Verdict::UnchangedIfRowsAreOld(vec![]));
     }
 
     #[test]

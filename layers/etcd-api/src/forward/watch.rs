@@ -11,13 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use plinth_etcd::{
-    Encoding, Status, WatchAction, WatchCreateRequest, WatchProgressRequest, WatchRequest,
-    WatchResponse,
+    Encoding, Status, WatchAction, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
+    WatchRequest, WatchResponse,
 };
 use plinth_follow::{Client, Ending, EtcdStream, Upstream, status_of};
 use plinth_system_config::Permission;
 use plinth_types::KeyRange;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::needs::Needs;
 use super::{Forwarding, Running, reopen};
@@ -143,15 +143,19 @@ const fn request(action: WatchAction) -> WatchRequest {
 
 struct OpenWatch {
     range: KeyRange,
+    /// The first revision whose events it gets. It is 0 until etcd has chosen it.
+    start: i64,
     /// The revision of its last event, or 0.
     delivered: i64,
+    /// True if this gateway has cancelled it in etcd. For the client, it is still open.
+    is_withdrawn: bool,
 }
 
 /// The watches of one stream.
 #[derive(Default)]
 struct Watches {
-    /// The range of each watch that etcd has yet to create, or the reason for which it is refused here.
-    requested: VecDeque<Result<KeyRange, String>>,
+    /// Each watch that etcd has yet to create, or the reason for which it is refused here.
+    requested: VecDeque<Result<OpenWatch, String>>,
     open: BTreeMap<i64, OpenWatch>,
 }
 
@@ -164,7 +168,9 @@ impl Watches {
         let range = etcd_key_range(key, &create.range_end);
         match to.admit(&Needs::reading(range.clone())).await {
             Ok(()) => {
-                self.requested.push_back(Ok(range));
+                let start = create.start_revision;
+                let watch = OpenWatch { range, start, delivered: 0, is_withdrawn: false };
+                self.requested.push_back(Ok(watch));
                 Ok(sent)
             }
             Err(error) if error.refusal().is_some() => {
@@ -187,8 +193,11 @@ impl Watches {
 
         if response.created {
             match self.requested.pop_front() {
-                Some(Ok(range)) if !response.canceled => {
-                    self.open.insert(response.watch_id, OpenWatch { range, delivered: 0 });
+                Some(Ok(mut watch)) if !response.canceled => {
+                    if watch.start == 0 {
+                        watch.start = revision_of(response.header.clone()) + 1;
+                    }
+                    self.open.insert(response.watch_id, watch);
                 }
                 Some(Err(reason)) => response.cancel_reason = reason,
                 _ => {}
@@ -288,20 +297,24 @@ impl Relay {
 
     /// Returns etcd's next response, or `None` once every watch has all events up to revision `last`.
     async fn next_before(&mut self, last: i64) -> Result<Option<WatchResponse>, Error> {
-        if self.watches.open.is_empty() {
+        if self.watches.open.values().all(|watch| watch.start > last) {
             return Ok(None);
         }
 
         // A response that has already arrived needs no request.
-        let mut pause = Duration::ZERO;
-        for _ in 0..=PROGRESS_REQUESTS {
-            let Ok(response) = timeout(pause, self.etcd.next::<WatchResponse>()).await else {
-                let progress = request(WatchAction::Progress(WatchProgressRequest {}));
-                self.etcd.send(&progress).map_err(status_of)?;
-                pause = PROGRESS_INTERVAL;
+        let (mut requests, mut next_request) = (0, Instant::now());
+        while requests <= PROGRESS_REQUESTS {
+            let Ok(response) = timeout_at(next_request, self.etcd.next::<WatchResponse>()).await
+            else {
+                self.request_progress(last)?;
+                requests += 1;
+                next_request = Instant::now() + PROGRESS_INTERVAL;
                 continue;
             };
             let mut response = response.map_err(status_of)?.ok_or_else(reopen)?;
+            if self.watches.open.get(&response.watch_id).is_some_and(|watch| watch.is_withdrawn) {
+                continue;
+            }
             let revision = revision_of(response.header.clone());
 
             // Later changes of etcd are not in this cluster.
@@ -310,7 +323,7 @@ impl Relay {
                 .retain(|event| event.kv.as_ref().is_some_and(|it| it.mod_revision <= last));
             if response.watch_id == NO_WATCH && !response.created && revision >= last {
                 // One that was already waiting may respond to the client, and precede a watch's creation.
-                if pause.is_zero() {
+                if requests == 0 {
                     continue;
                 }
                 return Ok(None);
@@ -330,10 +343,28 @@ impl Relay {
         Err(reopen())
     }
 
-    /// Returns a notice of progress for each watch that has no event at the last revision.
+    /// Asks etcd for a notice of progress. etcd sends none while any watch of the stream begins after
+    /// its revision, as one does that follows a recent list. So those watches are cancelled first.
+    fn request_progress(&mut self, last: i64) -> Result<(), Error> {
+        for (id, watch) in &mut self.watches.open {
+            if watch.start > last && !watch.is_withdrawn {
+                watch.is_withdrawn = true;
+                let cancel = request(WatchAction::Cancel(WatchCancelRequest { watch_id: *id }));
+                self.etcd.send(&cancel).map_err(status_of)?;
+            }
+        }
+        let progress = request(WatchAction::Progress(WatchProgressRequest {}));
+        Ok(self.etcd.send(&progress).map_err(status_of)?)
+    }
+
+    /// Returns a notice of progress for each watch that would otherwise resume before the last revision.
     fn farewells(&self, last: i64) -> Vec<WatchResponse> {
         let header = self.forwarding.call.header(last);
-        let quiet = self.watches.open.iter().filter(|(_, watch)| watch.delivered < last);
+        let quiet = self
+            .watches
+            .open
+            .iter()
+            .filter(|(_, watch)| watch.delivered < last && watch.start <= last + 1);
         let notice = WatchResponse { header, ..WatchResponse::default() };
         quiet.map(|(id, _)| WatchResponse { watch_id: *id, ..notice.clone() }).collect()
     }

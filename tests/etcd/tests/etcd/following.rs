@@ -215,3 +215,31 @@ fn nobody_changes_etcds_users_through_a_cluster_that_leaves_them_out() -> Outcom
     assert_eq!(etcdctl(&etcd.url)?.run(&["user", "list"])?, "");
     Ok(())
 }
+
+#[test]
+fn a_watch_from_the_next_revision_does_not_keep_the_others_from_their_progress() -> Outcome {
+    let (plinth, etcd) = (Plinth::dev()?, Etcd::start(&[])?);
+    run(&etcdctl(&etcd.url)?, &["put other 1", "put other 2"])?;
+    plinth.cli.run(&["follow", "--from-etcd", &etcd.url])?;
+
+    let watch_across_the_switch = async {
+        let session = Session::connect(&plinth.url(), "quiet/").await?;
+        let last = session.put("1", "v").await?;
+        let from = |start| WatchOptions::new().with_start_revision(start);
+        let mut stream = session.client.watch_client().watch("old", Some(from(2))).await?;
+        stream.watch("new", Some(from(last + 1))).await?;
+        for _ in 0..2 {
+            assert!(stream.message().await?.context("no response")?.created());
+        }
+
+        let cli = plinth.cli.clone();
+        spawn_blocking(move || cli.run(&["promote"])).await??;
+        for id in 0..2 {
+            let notice = stream.message().await?.context("no notice")?;
+            assert_eq!((notice.watch_id(), notice.canceled()), (id, false));
+            assert_eq!(revision(notice.header()), last);
+        }
+        anyhow::Ok(())
+    };
+    block_on(async { timeout(PATIENCE, watch_across_the_switch).await? })
+}
