@@ -186,6 +186,8 @@ fn a_follower_equals_an_etcd_that_changes_and_compacts() -> Outcome {
     source.run(&["snapshot", "save", &file])?;
     let twin = Etcd::restore(&file)?;
     etcdctl(&twin.url)?.run(&["put", "round", "spoiled"])?;
+    // The follower cannot reach the twin's revision yet, and an equal past does not count.
+    plinth.cli.fails(&["compare", "--from-etcd", &twin.url], "behind etcd")?;
     source.run(&["put", "round", "last"])?;
     eventually("the key differs", || {
         let found = differences(&plinth.cli, &["--from-etcd", &twin.url])?;

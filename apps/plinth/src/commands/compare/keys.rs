@@ -5,7 +5,7 @@
 //!
 //! | the cluster | etcd's revision | if etcd has compacted it |
 //! |---|---|---|
-//! | follows etcd | the one that the page names | the rest of the page is read again, at the cluster's next revision |
+//! | follows etcd | the one that the page names, once that has reached etcd's at the start | the rest of the page is read again, at the cluster's next revision |
 //! | has imported a revision that the user names | that one | the latest, in which changed and deleted keys prove nothing |
 //! | any other | the latest | |
 
@@ -19,6 +19,7 @@ use prost::Message as _;
 
 use super::report::Report;
 use super::stores::{CatchUp, Stores};
+use crate::commands::import::etcd::client::Client;
 use crate::connection::request::Refused;
 use crate::output::escapes::escape;
 use crate::output::progress::{Progress, counted};
@@ -69,13 +70,16 @@ impl KeyComparison {
     ) -> Result<KeyFacts, Refused> {
         let mut progress = Progress::new(true);
         let mut catch_up = None;
+        let at_start = stores.etcd(Client::revision)?;
         loop {
             let page: ComparedKeys = stores.cluster("keys", &self.position)?;
             self.facts.is_following |= page.followed_revision.is_some();
             self.facts.is_tenant = page.is_tenant;
             let (revision, next) = (self.etcd_revision(&page)?, page.next.clone());
 
-            if self.compare_page(stores, page, revision, report)? {
+            // A follower that is stuck equals etcd's past, which proves nothing about its present.
+            let is_behind = page.followed_revision.is_some() && revision < at_start;
+            if !is_behind && self.compare_page(stores, page, revision, report)? {
                 let Some(next) = next else { break };
                 self.position.from = next;
                 catch_up = None;
@@ -83,7 +87,7 @@ impl KeyComparison {
                 self.is_named_revision_compacted = true;
             } else if !catch_up.get_or_insert_with(|| CatchUp::begin(true)).wait() {
                 let message = format!(
-                    "the cluster stays at revision {revision}, which etcd has compacted; see `plinth status`"
+                    "the cluster stays at revision {revision}, behind etcd; see `plinth status`"
                 );
                 return Err(Refused::of_kind(ErrorKind::Unavailable, message));
             }

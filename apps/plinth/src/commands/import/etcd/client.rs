@@ -65,7 +65,7 @@ impl Client {
     }
 
     /// Returns etcd's latest revision.
-    pub(super) fn revision(&mut self) -> Result<i64, Refused> {
+    pub(crate) fn revision(&mut self) -> Result<i64, Refused> {
         let key = self.keys.key.clone();
         let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
         let response: RangeResponse = self.call("/etcdserverpb.KV/Range", &request)?;
