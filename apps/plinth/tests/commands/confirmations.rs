@@ -13,7 +13,7 @@ const QUESTION: &str = "Continue? [y/N]";
 type Case = (&'static str, &'static str, &'static str);
 
 /// The commands that a script runs without `--yes`.
-const ASKING: [Case; 22] = [
+const ASKING: [Case; 23] = [
     ("delete --prefix a/", "delete 3 keys with the prefix 'a/'", "POST /v1/transactions"),
     ("delete --prefix a/ 2>>log", "delete 3 keys with the prefix 'a/'", "POST /v1/transactions"),
     (
@@ -33,6 +33,7 @@ const ASKING: [Case; 22] = [
     ("backup start s3://b/new", "stop the backup to s3://b/prod", "PUT /v1/backup"),
     ("backup start s3://b/prod --retention 7m", "from 7d to 7m", "PUT /v1/backup"),
     ("promote --force", "lose the commits", "POST /v1/standby/promote"),
+    ("follow --stop", "stop following etcd", "DELETE /v1/follow"),
     ("read-only on", "refuse all writes", "PUT /v1/read_only"),
     ("demote", "discard the commits", "POST /v1/standby/demote"),
     ("recover --plan 00c0ffee", "apply plan 00c0ffee", "POST /v1/recovery_plan"),
