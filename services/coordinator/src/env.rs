@@ -60,6 +60,8 @@ impl Env {
         name: &'static str,
         work: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) -> Result<T, Failure> {
+        // A forwarded change has a trace, but no span in this process.
+        let work = plinth_telemetry::in_context(plinth_telemetry::Context::current(), work);
         let work = Author::current().scope(work).in_current_span();
         match self.context.scope().spawn(name, work).await {
             Ok(Some(result)) => result,

@@ -38,18 +38,7 @@ pub(crate) async fn gather(
     let own = founder.report().await?;
     let me = env.context.service().clone();
     let (mut peers, own_workers) = join(ask_peers(env, &own), own_workers(env)).await;
-
-    // Merge the node reports that the coordinators have, preferring settled ones.
-    let mut reports: BTreeMap<NodeId, NodeReport> = BTreeMap::new();
-    let heard = peers.values().flatten().flat_map(|peer| peer.nodes.iter());
-    for report in heard.chain(&own.nodes) {
-        let better = reports.get(&report.node).is_none_or(|known| !known.settled);
-        if better {
-            reports.insert(report.node.clone(), report.clone());
-        }
-    }
-    // A foreman that still waits for its workers may be about to name more.
-    reports.retain(|_, report| report.settled || since.elapsed() > FOREMAN_PATIENCE);
+    let reports = merge_reports(peers.values().flatten().chain([&own]), since);
 
     // Ask each storage and log in those reports for its configuration.
     let mut durable: BTreeMap<StoreId, (ServiceRef, Option<Target>)> = BTreeMap::new();
@@ -115,6 +104,24 @@ pub(crate) async fn gather(
     };
     faults::on_inputs(env.context.runtime(), &mut inputs);
     Ok(inputs)
+}
+
+/// Merges the node reports that the coordinators have, preferring settled ones.
+fn merge_reports<'a>(
+    coordinators: impl Iterator<Item = &'a BootstrapReport>,
+    since: Instant,
+) -> BTreeMap<NodeId, NodeReport> {
+    let mut reports: BTreeMap<NodeId, NodeReport> = BTreeMap::new();
+    for report in coordinators.flat_map(|coordinator| &coordinator.nodes) {
+        let better = reports.get(&report.node).is_none_or(|known| !known.settled);
+        if better {
+            reports.insert(report.node.clone(), report.clone());
+        }
+    }
+
+    // A foreman that still waits for its workers may be about to name more.
+    reports.retain(|_, report| report.settled || since.elapsed() > FOREMAN_PATIENCE);
+    reports
 }
 
 fn leaderless(report: &BootstrapReport) -> Option<(ServiceRef, Duration)> {
