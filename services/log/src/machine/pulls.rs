@@ -159,10 +159,21 @@ impl Machine {
     pub fn is_quiet(&self, query: &PullQuery) -> bool {
         self.generation().is_some_and(|generation| generation.epoch == query.epoch)
             && self.tags.get(query.tag).is_ok_and(|record| record.popped <= query.after)
-            && self
-                .tags
-                .next_entry(query.tag, query.after)
-                .is_none_or(|next| next > self.readable())
+            && !self.may_have_readable(query.tag, query.after)
+    }
+
+    /// Returns false if no readable entry above `after` has mutations of a tag.
+    fn may_have_readable(&self, tag: Tag, after: Version) -> bool {
+        let readable = self.readable();
+        let Some(next) = self.tags.next_entry(tag, after).filter(|next| *next <= readable) else {
+            return false;
+        };
+
+        // That is only a lower bound, and the entry itself may not be synced yet.
+        let before = next.minus(1);
+        let entries = self.entries.between(before, readable);
+        let mut messages = entries.flat_map(|entry| &entry.messages);
+        before < self.spilled() || messages.any(|message| message.tag == tag)
     }
 
     /// The answer to a pull that has waited in vain.
