@@ -144,10 +144,7 @@ impl Commits {
             let request = &mut group.commit;
             // That this attempt is refused says nothing of an earlier one.
             let refused = |error| unknown.clone().map_or(error, ClientError::CommitUnknownResult);
-            fence::check_writable(topology.backups(), &request.mutations).map_err(refused)?;
-            if obeys_fences {
-                fence::check(topology.fence(), &request.mutations).map_err(refused)?;
-            }
+            check_allowed(&topology, &request.mutations, obeys_fences).map_err(refused)?;
             // While an attempt's fate is open the version stays: at a later one, what it may have
             // written would not count as a conflict.
             if is_blind && unknown.is_none() {
@@ -323,6 +320,19 @@ impl Commits {
             },
         }
     }
+}
+
+/// Refuses mutations that a read-only cluster or a fence forbids.
+fn check_allowed(
+    topology: &Topology,
+    mutations: &[Mutation],
+    obeys_fences: bool,
+) -> Result<(), ClientError> {
+    fence::check_writable(topology.backups(), mutations)?;
+    if obeys_fences {
+        fence::check(topology.fence(), mutations)?;
+    }
+    Ok(())
 }
 
 /// Returns the last version at which an attempt can commit. It reads its marker, so the resolvers then find it too old.
