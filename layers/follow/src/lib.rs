@@ -14,6 +14,7 @@
 //! | [`endpoint`] | reaches one member, with TLS; `plinth import` uses it too |
 //! | `client` | calls etcd as the follower's own user, at any member |
 //! | `state` | the stored rows, and the status that they give |
+//! | `freshness` | tells how old the copy of the users may be; no I/O |
 //! | `holder` | the gateway that runs the job |
 //! | `keys`, `leases`, `accounts` | copy each kind of data |
 //! | `switch` | takes over from etcd |
@@ -46,6 +47,7 @@ mod client;
 mod continuity;
 pub mod endpoint;
 mod follower;
+mod freshness;
 mod holder;
 mod job;
 mod keys;

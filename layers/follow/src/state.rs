@@ -98,11 +98,12 @@ impl Switch {
     }
 }
 
-/// Changes whenever etcd's users, roles or authentication do.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Changes whenever etcd's users, roles or authentication do. Later states are greater: only
+/// turning authentication on leaves the revision as it is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct AuthStamp {
-    pub(crate) is_enabled: bool,
     pub(crate) revision: u64,
+    pub(crate) is_enabled: bool,
 }
 
 /// The part of etcd's keys that the cluster has not compared with its own yet.

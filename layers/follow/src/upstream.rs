@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use plinth_backup::Error;
-use plinth_backup::jobs::{Env, WITHIN};
+use plinth_backup::jobs::{Env, JobKind, Record, WITHIN};
 use plinth_etcd::{Code, Status};
 use plinth_grpc::{CallError, Responses};
 use plinth_runtime::Scope;
@@ -14,11 +14,13 @@ use plinth_system_config::backup::Following;
 use plinth_types::Key;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::accounts;
 use crate::client::{Client, has_status, status_of};
+use crate::freshness::{STALE_USERS, UserFreshness};
 use crate::rules::{Outcome, Stage, Verdict, judge};
-use crate::state::{Switch, own_key, set_json};
+use crate::state::{AuthStamp, FollowJob, Switch, from_json, own_key, set_json};
 use crate::writers::Report;
 
 /// The pause between two reads of the stage for the streams, and between two reports.
@@ -29,6 +31,10 @@ const HELD_POLL: Duration = Duration::from_millis(10);
 const FRESH: Duration = Duration::from_secs(1);
 /// The pause between two probes of the member that gets the calls.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two comparisons of etcd's users with the copy. etcd serves each through its log.
+const USERS_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a call waits for a comparison that finds the copy current.
+const USERS_WAIT: Duration = Duration::from_secs(5);
 /// How often, and how long, a call is sent again while the alarm of a cancelled switch remains.
 const RESEND_PAUSE: Duration = Duration::from_millis(50);
 const RESEND_TIME: Duration = Duration::from_secs(5);
@@ -83,6 +89,8 @@ pub struct Upstream {
     /// When the last read of the stage began that found etcd serving.
     confirmed: Mutex<Option<Instant>>,
     ending: watch::Sender<Option<Ending>>,
+    /// The time up to which the copy of the users has every change in etcd.
+    users_copied: watch::Sender<Option<Instant>>,
     report: Mutex<Report>,
 }
 
@@ -95,11 +103,51 @@ impl Upstream {
             etcd: Client::new(&env.runtime, scope, &following.source, Some(following.cluster)),
             confirmed: Mutex::default(),
             ending: watch::Sender::new(None),
+            users_copied: watch::Sender::new(None),
             report: Mutex::default(),
         });
         drop(scope.spawn("confirming that etcd serves", poll_stage(Arc::downgrade(&upstream))));
         drop(scope.spawn("probing etcd", probe_member(Arc::downgrade(&upstream))));
+        if following.copies_users {
+            drop(scope.spawn("comparing etcd's users", compare_users(Arc::downgrade(&upstream))));
+        }
         upstream
+    }
+
+    /// Confirms that callers may be admitted by the copied users.
+    ///
+    /// # Errors
+    /// The copy may have lacked a change, such as a revocation, for too long.
+    pub async fn confirm_users(&self) -> Result<(), Status> {
+        let is_fresh =
+            |copied: &Option<Instant>| copied.is_some_and(|at| at.elapsed() < STALE_USERS);
+        if !self.following.copies_users || is_fresh(&self.users_copied.borrow()) {
+            return Ok(());
+        }
+
+        // After the switch, the users are the cluster's own.
+        let mut copied = self.users_copied.subscribe();
+        let becomes_fresh = async { timeout(USERS_WAIT, copied.wait_for(is_fresh)).await.is_ok() };
+        let is_confirmed = tokio::select! {
+            biased;
+            ending = self.until_ended() => match ending {
+                Ending::Switched(_) => true,
+                Ending::Unconfirmed => return Err(Upstream::unconfirmed()),
+            },
+            has_become_fresh = becomes_fresh => has_become_fresh,
+        };
+        if is_confirmed {
+            return Ok(());
+        }
+        let message = "plinth: etcd is unreachable, or its latest users are not copied yet; see `plinth follow`";
+        Err(Status::new(Code::Unavailable, message))
+    }
+
+    /// Returns the state of etcd's users, and that of the copy.
+    async fn user_stamps(&self) -> Result<(AuthStamp, Option<AuthStamp>), Error> {
+        let row = self.env.database.get(&JobKind::Follow.key(), WITHIN).await?.value;
+        let record = row.as_ref().and_then(from_json::<Record<FollowJob>>);
+        Ok((accounts::stamp(&self.etcd).await?, record.and_then(|record| record.job.accounts)))
     }
 
     /// Reads the stage. If the cluster has opened, returns only once this gateway serves.
@@ -322,5 +370,20 @@ async fn probe_member(upstream: Weak<Upstream>) {
         let _ = upstream.etcd.revision().await;
         drop(upstream);
         sleep(PROBE_INTERVAL).await;
+    }
+}
+
+/// Keeps finding out up to which time the copy of the users is complete.
+async fn compare_users(upstream: Weak<Upstream>) {
+    let mut freshness = UserFreshness::default();
+    while let Some(upstream) = upstream.upgrade() {
+        let asked = Instant::now();
+        if let Ok(Ok((etcd, copied))) = timeout(USERS_WAIT, upstream.user_stamps()).await
+            && let Some(reached) = freshness.observe(asked, etcd, copied)
+        {
+            upstream.users_copied.send_replace(Some(reached));
+        }
+        drop(upstream);
+        sleep(USERS_INTERVAL).await;
     }
 }

@@ -74,6 +74,7 @@ impl Needs {
         principal: &Principal,
         upstream: &Upstream,
     ) -> Result<(), Error> {
+        upstream.confirm_users().await?;
         if principal.is_unrestricted() {
             return Ok(());
         }

@@ -285,6 +285,7 @@ impl Relay {
         if self.watches.open.is_empty() {
             return Ok(());
         }
+        self.forwarding.upstream.confirm_users().await?;
         let principal = self.forwarding.call.authenticate().await.map_err(|_| reopen())?.at_etcd();
         if principal.is_unrestricted() {
             return Ok(());

@@ -40,6 +40,12 @@ fn is_in(state: &'static str) -> impl Fn(&Value) -> bool {
     move |response| response["etcd"]["state"] == state && response["etcd"]["error"].is_null()
 }
 
+async fn begin_following(bed: &Testbed) {
+    let request = json!({"source": {"endpoints": ["http://user:1", "http://user:2380"]}});
+    bed.service.until(200, &format!("POST /v1/follow {request}")).await;
+    bed.service.until_json(STATE, is_in("following")).await;
+}
+
 /// Follows etcd through a compaction and a restore that it misses, and for longer than its lease lasts.
 async fn follow(bed: &Testbed, etcd: &Etcd) {
     for number in 0..OLD_KEYS {
@@ -48,9 +54,7 @@ async fn follow(bed: &Testbed, etcd: &Etcd) {
     etcd.leases.borrow_mut().insert(LEASE, 30);
     etcd.change(EventType::Put, "leased".into(), LEASE);
 
-    let request = json!({"source": {"endpoints": ["http://user:1", "http://user:2380"]}});
-    bed.service.until(200, &format!("POST /v1/follow {request}")).await;
-    bed.service.until_json(STATE, is_in("following")).await;
+    begin_following(bed).await;
 
     etcd.is_down.set(true);
     bed.service.until_json(STATE, |state| !state["etcd"]["error"].is_null()).await;
@@ -180,7 +184,11 @@ async fn move_under_load(bed: &Testbed, etcd: &Etcd, fault: Fault) -> anyhow::Re
     Ok(())
 }
 
-fn run(seed: u64, bug: Option<&str>, fault: Fault) -> Result<(), String> {
+fn simulate_with_etcd(
+    seed: u64,
+    bug: Option<&str>,
+    test: impl AsyncFnOnce(&Testbed, &Etcd) -> anyhow::Result<()> + 'static,
+) -> Result<(), String> {
     // The fourth node joins a running epoch, so it has no role, and its partition causes no recovery.
     simulate_on(&Shape { nodes: 4, joining: 1, ..Shape::default() }, seed, bug, async move |bed| {
         let (etcd, runtime) = (Etcd::default(), bed.world.runtime("user"));
@@ -188,9 +196,13 @@ fn run(seed: u64, bug: Option<&str>, fault: Fault) -> Result<(), String> {
         tokio::select! {
             biased;
             () = etcd.serve(listener) => unreachable!("the model has stopped"),
-            result = move_under_load(bed, &etcd, fault) => result,
+            result = test(bed, &etcd) => result,
         }
     })
+}
+
+fn run(seed: u64, bug: Option<&str>, fault: Fault) -> Result<(), String> {
+    simulate_with_etcd(seed, bug, async move |bed, etcd| move_under_load(bed, etcd, fault).await)
 }
 
 #[test]
@@ -222,4 +234,31 @@ fn a_switch_outlasts_a_restart_of_etcd() -> Result<(), String> {
 fn a_gateway_that_does_not_confirm_is_caught() {
     let error = run(6, Some("follow.acknowledges_unconfirmed"), Fault::None).unwrap_err();
     assert!(error.contains("acknowledged writes are lost"), "{error}");
+}
+
+#[test]
+fn gateways_forward_nothing_once_a_change_of_users_is_missing_for_a_minute() -> Result<(), String> {
+    simulate_with_etcd(7, None, async |bed, etcd| {
+        let (client, put) = (bed.anonymous.etcd(), r#"POST /v3/kv/put {"key":"a2V5"}"#);
+        begin_following(bed).await;
+        client.until(200, put).await;
+
+        etcd.hides_users.set(true);
+        etcd.auth_revision.set(2);
+        sleep(30 * SECOND).await;
+        assert_eq!(client.send(put).await.status, 200);
+
+        // The other gateways get their first call only now.
+        sleep(30 * SECOND).await;
+        let revision = etcd.revision();
+        for gateway in 0..3 {
+            let refusal = client.at(gateway).send(put).await;
+            assert!(refusal.body.contains("users are not copied"), "{refusal:?}");
+        }
+        assert_eq!(etcd.revision(), revision);
+
+        etcd.hides_users.set(false);
+        client.until(200, put).await;
+        Ok(())
+    })
 }

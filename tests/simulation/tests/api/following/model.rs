@@ -33,6 +33,10 @@ pub(super) struct Etcd {
     pub(super) leases: RefCell<BTreeMap<i64, i64>>,
     pub(super) alarms: RefCell<BTreeSet<u64>>,
     pub(super) is_down: Cell<bool>,
+    /// The revision of the users.
+    pub(super) auth_revision: Cell<u64>,
+    /// True while the users cannot be listed.
+    pub(super) hides_users: Cell<bool>,
 }
 
 fn decode<T: Message>(body: Bytes) -> Result<T, Status> {
@@ -141,8 +145,13 @@ impl Etcd {
                 encode(&LeaseTimeToLiveResponse { id, granted_ttl, ..Default::default() })
             }
             "Status" => encode(&StatusResponse { version: "3.5.30".into(), ..Default::default() }),
+            "AuthStatus" => {
+                let auth_revision = self.auth_revision.get();
+                encode(&AuthStatusResponse { auth_revision, ..Default::default() })
+            }
+            "UserList" if self.hides_users.get() => Err(Status::TIMEOUT),
             // The empty message says that there are no users.
-            "AuthStatus" | "UserList" | "RoleList" => encode(&AuthStatusResponse::default()),
+            "UserList" | "RoleList" => encode(&AuthStatusResponse::default()),
             other => panic!("the model has no {other}"),
         }
     }
