@@ -153,6 +153,17 @@ impl Client {
         }
     }
 
+    /// Makes later calls use the next member, whichever they have used so far.
+    pub async fn leave_member(&self) {
+        *self.shared.lock().await = None;
+        self.turn.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns true if this client reaches that etcd in that way.
+    pub(crate) fn reaches(&self, source: &EtcdSource, cluster: u64) -> bool {
+        self.source == *source && self.cluster == Some(cluster)
+    }
+
     /// Makes a linearizable read. The member has applied every earlier change of etcd afterwards.
     pub(crate) async fn probe(&self, connection: &Connection) -> Result<ResponseHeader, CallError> {
         let key = Bytes::from_static(b"\0");

@@ -26,7 +26,7 @@ use crate::rules::{Event, Stage};
 use crate::state::{self, FollowJob, Switch, own_rows};
 use crate::translate::version;
 use crate::upstream::Upstream;
-use crate::{accounts, switch};
+use crate::{accounts, alarms};
 
 /// Earlier releases of etcd may report a watch's progress before its events, or never.
 const OLDEST_ETCD: [u32; 3] = [3, 5, 13];
@@ -67,6 +67,8 @@ impl Follower {
         });
 
         let env = Arc::clone(runner.env());
+        let sweep = alarms::sweep(Arc::clone(&env), scope.clone(), Arc::clone(&backups));
+        drop(scope.spawn("disarming etcd's late alarms", sweep));
         let follower = Arc::new(Follower { env, scope, backups, upstream: Mutex::default() });
         let releasing = Arc::clone(&follower);
         drop(follower.scope.spawn("releasing etcd", async move {
@@ -209,7 +211,8 @@ impl Follower {
             let mut import = import.ok_or_else(|| refusal("the import has ended meanwhile"))?;
             let fence = import.fence.clone().unwrap_or_default();
 
-            match Switch::read_at(&self.env, version).await?.filter(|switch| switch.id == id) {
+            let previous = Switch::read_at(&self.env, version).await?;
+            match previous.as_ref().filter(|switch| switch.id == id) {
                 Some(switch) if switch.cluster == source.cluster => break fence,
                 Some(_) => {
                     let why = "the cluster follows another etcd; first run `plinth follow --stop`";
@@ -222,7 +225,7 @@ impl Follower {
             commit.mutations.push(Mutation::ClearRange(own_rows("")));
             import.is_followed = true;
             import.store(&mut commit);
-            self.first_switch(id, source).store(&mut commit);
+            self.first_switch(id, source, previous).store(&mut commit);
             self.try_commit(version, commit).await?;
         };
 
@@ -244,7 +247,9 @@ impl Follower {
         Ok(())
     }
 
-    fn first_switch(&self, id: &str, source: &Source) -> Switch {
+    fn first_switch(&self, id: &str, source: &Source, previous: Option<Switch>) -> Switch {
+        let mut abandoned = previous.map(|switch| switch.abandoned).unwrap_or_default();
+        abandoned.retain(|alarms| self.env.runtime.unix_ms() < alarms.until_ms);
         Switch {
             id: id.to_owned(),
             cluster: source.cluster,
@@ -254,6 +259,7 @@ impl Follower {
             is_forced: false,
             refusal: None,
             completed: Version::ZERO,
+            abandoned,
         }
     }
 
@@ -319,9 +325,12 @@ impl Follower {
 
     /// Lets etcd accept writes again without waiting for the job, whose gateway may be dead.
     async fn disarm(&self, following: &Following, switch: &Switch) -> Result<(), Error> {
+        if switch.attempt == 0 {
+            return Ok(());
+        }
         let cluster = Some(following.cluster);
         let etcd = Client::new(&self.env.runtime, &self.scope, &following.source, cluster);
-        switch::disarm(&etcd, switch).await.map_err(|error| {
+        alarms::disarm(&etcd, &switch.alarm_members()).await.map_err(|error| {
             Error::Refused(format!(
                 "no switch is in progress any more, but etcd may still refuse writes: {error}; once it is back, check \
                  `etcdctl alarm list`"
@@ -339,7 +348,13 @@ impl Follower {
         let switch = loop {
             let version = database.read_version(WITHIN).await?;
             let Some(switch) = Switch::read_at(&self.env, version).await? else { return Ok(()) };
-            let Some(stopped) = switch.after(Event::Stop) else { break switch };
+            let Some(mut stopped) = switch.after(Event::Stop) else { break switch };
+
+            // The configuration is about to forget the way to etcd.
+            if let Some(following) = self.env.topology()?.backups().etcd.clone() {
+                let alarms = stopped.failed_alarms(&following.source, self.env.runtime.unix_ms());
+                stopped.abandoned.extend(alarms);
+            }
 
             // Without its row, the job can commit nothing more.
             let mut commit = RawCommit::default();

@@ -75,11 +75,7 @@ async fn work(
                 report_later_changes(env, claim, &etcd, last).await;
                 break;
             }
-            Stage::Stopped => {
-                // The operator's request reports an etcd that cannot be reached.
-                let _ = switch::disarm(&etcd, &switch).await;
-                break;
-            }
+            Stage::Stopped => break,
             _ if !is_fenced => {
                 let why = "the import has lost its fence; run `plinth follow --stop`";
                 return Err(Error::Refused(why.to_owned()));

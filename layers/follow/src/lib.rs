@@ -15,6 +15,7 @@
 //! | `client` | calls etcd as the follower's own user, at any member |
 //! | `state` | the stored rows, and the status that they give |
 //! | `freshness` | tells how old the copy of the users may be; no I/O |
+//! | `alarms` | fences etcd, and removes the fences of failed switches |
 //! | `holder` | the gateway that runs the job |
 //! | `keys`, `leases`, `accounts` | copy each kind of data |
 //! | `switch` | takes over from etcd |
@@ -43,6 +44,7 @@
 //! 4. Meanwhile the job's watch delivers the event, and `keys` commits it with etcd's revisions.
 
 mod accounts;
+mod alarms;
 mod client;
 mod continuity;
 pub mod endpoint;

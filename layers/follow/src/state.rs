@@ -6,7 +6,7 @@ use plinth_api::follow::{DirectWrites, FollowState, FollowStatus, QUIET_MS};
 use plinth_backup::Error;
 use plinth_backup::jobs::{Config, Env, Job, JobKind, Record, Rows, WITHIN};
 use plinth_client::RawCommit;
-use plinth_system_config::backup::Backups;
+use plinth_system_config::backup::{Backups, EtcdSource};
 use plinth_types::{BACKUP_KEYS, Key, KeyRange, Mutation, Value, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ use crate::translate::version;
 
 /// A measurement of the lag that is older than this shows a job that has stopped, in milliseconds.
 const FRESH_MS: u64 = 4_000;
+/// How long a request for an alarm may be under way, in milliseconds. TCP gives up much sooner.
+const LATE_REQUEST_MS: u64 = 3_600_000;
 /// The most keys that the status names for direct writes.
 const NAMED_KEYS: usize = 5;
 /// The most bytes of a key that it shows.
@@ -59,6 +61,20 @@ pub(crate) struct Switch {
     pub(crate) refusal: Option<String>,
     /// The version at which the cluster's history begins, once it has opened.
     pub(crate) completed: Version,
+    /// The alarms of moves that were given up, including earlier ones.
+    #[serde(default)]
+    pub(crate) abandoned: Vec<AbandonedAlarms>,
+}
+
+/// The alarms of attempts that have ended without success. A delayed request may still raise one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AbandonedAlarms {
+    pub(crate) source: EtcdSource,
+    /// etcd's cluster id.
+    pub(crate) cluster: u64,
+    pub(crate) members: RangeInclusive<u64>,
+    /// The Unix time until which gateways look for them, in milliseconds.
+    pub(crate) until_ms: u64,
 }
 
 impl Switch {
@@ -95,6 +111,23 @@ impl Switch {
     /// Returns the members in whose names the attempts so far may have raised alarms.
     pub(crate) const fn alarm_members(&self) -> RangeInclusive<u64> {
         self.alarms..=self.alarms + self.attempt
+    }
+
+    /// Returns the alarms of the attempts so far, if there were any and all have failed.
+    pub(crate) fn failed_alarms(
+        &self,
+        source: &EtcdSource,
+        now_ms: u64,
+    ) -> Option<AbandonedAlarms> {
+        if self.attempt == 0 || !matches!(self.stage, Stage::Forwarding | Stage::Stopped) {
+            return None;
+        }
+        Some(AbandonedAlarms {
+            source: source.clone(),
+            cluster: self.cluster,
+            members: self.alarm_members(),
+            until_ms: now_ms + LATE_REQUEST_MS,
+        })
     }
 }
 

@@ -13,12 +13,13 @@ use std::time::Duration;
 use plinth_backup::Error;
 use plinth_backup::jobs::WITHIN;
 use plinth_client::RawCommit;
-use plinth_etcd::{AlarmAction, AlarmRequest, AlarmResponse, AlarmType};
+use plinth_etcd::AlarmAction;
 use plinth_import::row::ImportRow;
 use plinth_types::Mutation;
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, unusable};
+use crate::alarms::{alarm, disarm};
+use crate::client::unusable;
 use crate::holder::Holder;
 use crate::leases::Leases;
 use crate::rules::{Event, Stage};
@@ -40,6 +41,7 @@ const LAST_CHANGES: Duration = Duration::from_secs(3);
 /// Nothing is awaited after the opening, so the job's other tasks commit nothing more.
 pub(crate) async fn run(holder: &Holder<'_>) -> Result<(), Error> {
     let (mut leases, mut next_copy) = (Leases::read(holder).await?, Instant::now());
+    let mut may_have_fenced = true;
     loop {
         let switch = Switch::read(holder.env, &holder.following.id).await?;
         let result = match switch.stage {
@@ -52,8 +54,10 @@ pub(crate) async fn run(holder: &Holder<'_>) -> Result<(), Error> {
             Stage::Forwarding => {
                 let began = Instant::now();
                 if next_copy <= began {
-                    // The request for an alarm may arrive at any time after its attempt has ended.
-                    disarm(holder.etcd, &switch).await?;
+                    // Calls wait for this after a refused switch, so it is not left to the gateways' sweep.
+                    if std::mem::take(&mut may_have_fenced) && switch.attempt > 0 {
+                        disarm(holder.etcd, &switch.alarm_members()).await?;
+                    }
                     leases.copy(holder, false).await?;
                     next_copy = Instant::now() + LEASE_INTERVAL.max(began.elapsed());
                 }
@@ -63,6 +67,7 @@ pub(crate) async fn run(holder: &Holder<'_>) -> Result<(), Error> {
         };
 
         next_copy = Instant::now();
+        may_have_fenced = true;
         match result {
             Err(Error::Refused(why)) => {
                 tracing::warn!(why, "the switch from etcd is given up");
@@ -220,27 +225,4 @@ async fn open(holder: &Holder<'_>, switch: &Switch, last: i64) -> Result<bool, E
     let history = import.history(changes, completed);
     import.finish(&mut commit, completed, history).store(&mut commit);
     update.commit(commit, |job| (job.direct_writes, job.key_obstacles) = (None, Vec::new())).await
-}
-
-/// Disarms the alarms of the attempts so far, which must all have ended without success.
-pub(crate) async fn disarm(etcd: &Client, switch: &Switch) -> Result<(), Error> {
-    debug_assert!(matches!(switch.stage, Stage::Forwarding | Stage::Stopped));
-    if switch.attempt == 0 {
-        return Ok(());
-    }
-    for member in alarm(etcd, AlarmAction::Get, 0).await? {
-        if switch.alarm_members().contains(&member) {
-            alarm(etcd, AlarmAction::Deactivate, member).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Lists, raises or disarms the alarm CORRUPT, and returns the members concerned.
-async fn alarm(etcd: &Client, action: AlarmAction, member_id: u64) -> Result<Vec<u64>, Error> {
-    let alarm = AlarmType::Corrupt.into();
-    let request = AlarmRequest { action: action.into(), member_id, alarm };
-    let response: AlarmResponse =
-        etcd.call("/etcdserverpb.Maintenance/Alarm", &request).await.map_err(unusable)?;
-    Ok(response.alarms.iter().map(|alarm| alarm.member_id).collect())
 }

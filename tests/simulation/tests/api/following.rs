@@ -262,3 +262,39 @@ fn gateways_forward_nothing_once_a_change_of_users_is_missing_for_a_minute() -> 
         Ok(())
     })
 }
+
+/// Ends a switch whose request for the alarm is under way, and lets that arrive ten seconds later.
+fn late_alarm_is_disarmed(seed: u64, ending: &'static str) -> Result<(), String> {
+    const REAL_ALARM: u64 = 1;
+    simulate_with_etcd(seed, None, async move |bed, etcd| {
+        begin_following(bed).await;
+        etcd.holds_alarms.set(true);
+        bed.service.until(200, SWITCH).await;
+        while etcd.held_alarms.borrow().is_empty() {
+            sleep(SECOND / 10).await;
+        }
+        bed.service.until(200, ending).await;
+
+        // No gateway remembers the attempt.
+        bed.power(0).await;
+        bed.power(3).await;
+        bed.service.until(200, STATE).await;
+        sleep(10 * SECOND).await;
+
+        etcd.alarms.replace(etcd.held_alarms.take());
+        etcd.alarms.borrow_mut().insert(REAL_ALARM);
+        sleep(10 * SECOND).await;
+        assert_eq!(etcd.alarms.take(), BTreeSet::from([REAL_ALARM]));
+        Ok(())
+    })
+}
+
+#[test]
+fn an_alarm_that_arrives_after_a_cancellation_is_disarmed() -> Result<(), String> {
+    late_alarm_is_disarmed(8, r#"POST /v1/follow/switch {"cancel":true}"#)
+}
+
+#[test]
+fn an_alarm_that_arrives_after_the_move_was_given_up_is_disarmed() -> Result<(), String> {
+    late_alarm_is_disarmed(9, "DELETE /v1/follow")
+}

@@ -37,6 +37,9 @@ pub(super) struct Etcd {
     pub(super) auth_revision: Cell<u64>,
     /// True while the users cannot be listed.
     pub(super) hides_users: Cell<bool>,
+    /// While this is true, requests to raise an alarm get no response, and only enter `held_alarms`.
+    pub(super) holds_alarms: Cell<bool>,
+    pub(super) held_alarms: RefCell<BTreeSet<u64>>,
 }
 
 fn decode<T: Message>(body: Bytes) -> Result<T, Status> {
@@ -127,8 +130,13 @@ impl Etcd {
                 encode(&response)
             }
             "Alarm" => {
-                // The pause lets a fault fall between the fence and the opening.
                 let request: AlarmRequest = decode(body)?;
+                if request.action() == AlarmAction::Activate && self.holds_alarms.get() {
+                    self.held_alarms.borrow_mut().insert(request.member_id);
+                    std::future::pending::<()>().await;
+                }
+
+                // The pause lets a fault fall between the fence and the opening.
                 let response = self.alarm(&request);
                 if request.action() == AlarmAction::Activate {
                     sleep(100 * POLL).await;
