@@ -118,13 +118,18 @@ impl Leases {
 
 /// Returns a lease's TTL, or 0 if it has ended.
 async fn granted_seconds(holder: &Holder<'_>, id: i64) -> Result<u64, Error> {
-    let request = LeaseTimeToLiveRequest { id, keys: false };
     let asked = Instant::now();
-    let response: LeaseTimeToLiveResponse = holder
-        .etcd
-        .call("/etcdserverpb.Lease/LeaseTimeToLive", &request)
-        .await
-        .map_err(unusable)?;
+    let response = time_to_live(holder, id, false).await?;
     holder.renewers.lock().measure(id, response.granted_ttl, response.ttl, asked);
     Ok(response.granted_ttl.max(0).unsigned_abs())
+}
+
+/// Returns a lease's times in etcd, and with `keys` also its keys.
+pub(crate) async fn time_to_live(
+    holder: &Holder<'_>,
+    id: i64,
+    keys: bool,
+) -> Result<LeaseTimeToLiveResponse, Error> {
+    let request = LeaseTimeToLiveRequest { id, keys };
+    holder.etcd.call("/etcdserverpb.Lease/LeaseTimeToLive", &request).await.map_err(unusable)
 }

@@ -4,22 +4,25 @@
 //! After a switch it would keep its lock in etcd, while the lease ends here and a waiter gets the
 //! lock too.
 //!
-//! A lease's remaining time tells when its TTL began last. Its grant, a forwarded renewal, or an
-//! election in etcd must explain that beginning. The job knows of none before it has started, so
-//! it notices a direct client only at its next renewal.
+//! A lease's remaining time tells when its TTL began last. A gateway must have reported the grant or
+//! the renewal that explains this beginning. Without a report the lease counts as direct, because
+//! nothing distinguishes a direct renewal from an earlier grant or an election in etcd. A client of a
+//! gateway clears itself by its next renewal, and an abandoned lease by reaching half of its TTL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
 /// How long a TTL may seem to begin after its explanation. A renewal is reported before it is sent,
 /// and etcd's new leader adds its election timeout to every lease.
 const TOLERANCE: Duration = Duration::from_secs(5);
 
+#[derive(Default)]
 struct ObservedLease {
-    /// When the lease was first listed, or a gateway last reported a renewal.
-    explained: Instant,
+    /// When the lease was last granted or renewed through a gateway, as far as this job has heard.
+    explained: Option<Instant>,
     /// When its TTL began, if that was recent enough for a living holder at the last measurement.
     renewed: Option<Instant>,
 }
@@ -42,18 +45,20 @@ impl Renewers {
         if term != self.term {
             (self.term, self.elected) = (term, now);
         }
-        self.leases.retain(|id, _| ids.contains(id));
+
+        // The report of a grant may overtake a list that lacks the lease.
+        self.leases.retain(|id, lease| {
+            ids.contains(id) || lease.explained.is_some_and(|at| now < at + TOLERANCE)
+        });
         for id in ids {
-            self.leases.entry(*id).or_insert(ObservedLease { explained: now, renewed: None });
+            self.leases.entry(*id).or_default();
         }
     }
 
-    /// Notes the leases whose renewals a gateway has forwarded.
+    /// Notes the leases whose grants or renewals a gateway has forwarded.
     pub(crate) fn claim(&mut self, ids: &BTreeSet<i64>, now: Instant) {
         for id in ids {
-            if let Some(lease) = self.leases.get_mut(id) {
-                lease.explained = now;
-            }
+            self.leases.entry(*id).or_default().explained = Some(now);
         }
     }
 
@@ -73,12 +78,18 @@ impl Renewers {
     pub(crate) fn unexplained(&self) -> Vec<i64> {
         let mut ids = Vec::new();
         for (id, lease) in &self.leases {
-            if lease.renewed > Some(lease.explained.max(self.elected) + TOLERANCE) {
+            if lease.renewed > lease.explained.map(|at| at.max(self.elected) + TOLERANCE) {
                 ids.push(*id);
             }
         }
         ids
     }
+}
+
+/// Returns true if a lease with these keys may stand for a lock. Kubernetes never renews the leases
+/// of its events and endpoints, which last for up to an hour.
+pub(crate) fn may_hold_lock(keys: &[Bytes]) -> bool {
+    keys.iter().any(|key| !key.starts_with(b"/registry/"))
 }
 
 #[cfg(test)]
@@ -90,20 +101,41 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut renewers = Renewers::new(start);
+        renewers.claim(&[1].into(), start);
         renewers.list(&[1, 2, 3, 4].into(), 7, start);
 
-        // The leases are direct, forwarded, abandoned, ended and new.
-        let ids = BTreeSet::from([1, 2, 3, 4, 5]);
-        renewers.list(&ids, 7, at(99));
+        // The leases are direct after a forwarded grant, forwarded, abandoned, ended and new.
+        renewers.claim(&[5].into(), at(98));
+        renewers.list(&[1, 2, 3, 4].into(), 7, at(99));
         for (id, granted, remaining) in [(1, 60, 50), (2, 60, 50), (3, 60, 9), (4, 0, -1)] {
             renewers.measure(id, granted, remaining, at(100));
         }
-        renewers.measure(5, 60, 59, at(100));
+        renewers.measure(5, 60, 58, at(100));
         assert_eq!(renewers.unexplained(), [1, 2]);
         renewers.claim(&[2].into(), at(101));
         assert_eq!(renewers.unexplained(), [1]);
+    }
 
-        renewers.list(&ids, 8, at(102));
-        assert!(renewers.unexplained().is_empty());
+    #[test]
+    fn neither_the_start_of_the_job_nor_an_election_hides_a_direct_holder() {
+        let start = Instant::now() + Duration::from_secs(100);
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let (mut renewers, ids) = (Renewers::new(start), BTreeSet::from([1, 2]));
+        renewers.list(&ids, 7, start);
+        renewers.claim(&[2].into(), start);
+        renewers.measure(1, 600, 550, start);
+        assert_eq!(renewers.unexplained(), [1]);
+
+        renewers.list(&ids, 8, at(50));
+        for id in ids {
+            renewers.measure(id, 600, 599, at(51));
+        }
+        assert_eq!(renewers.unexplained(), [1]);
+    }
+
+    #[test]
+    fn leases_without_keys_and_those_of_kubernetes_hold_no_lock() {
+        assert!(!may_hold_lock(&[]) && !may_hold_lock(&["/registry/events/a".into()]));
+        assert!(may_hold_lock(&["/registry/events/a".into(), "lock/1".into()]));
     }
 }

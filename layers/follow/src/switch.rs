@@ -21,7 +21,8 @@ use tokio::time::{Instant, sleep};
 use crate::alarms::{alarm, disarm};
 use crate::client::unusable;
 use crate::holder::Holder;
-use crate::leases::Leases;
+use crate::leases::{Leases, time_to_live};
+use crate::renewers::may_hold_lock;
 use crate::rules::{Event, Stage};
 use crate::state::{Switch, own_rows};
 use crate::translate::version;
@@ -132,19 +133,27 @@ async fn prepare(holder: &Holder<'_>, switch: &Switch, leases: &mut Leases) -> R
 /// Refuses the switch if a measured renewal is not in the gateways' reports, which may be on their way.
 async fn check_renewals(holder: &Holder<'_>) -> Result<(), Error> {
     let deadline = Instant::now() + REPORT_TIME;
-    loop {
-        let direct = holder.renewers.lock().unexplained();
-        let Some(id) = direct.first() else { return Ok(()) };
-        if Instant::now() >= deadline {
-            let count = direct.len();
+    let is_unexplained = |id: i64| holder.renewers.lock().unexplained().contains(&id);
+    let suspects = holder.renewers.lock().unexplained();
+    for id in suspects {
+        let lease = time_to_live(holder, id, true).await?;
+        if !may_hold_lock(&lease.keys) {
+            continue;
+        }
+        while is_unexplained(id) && Instant::now() < deadline {
+            sleep(POLL).await;
+        }
+
+        if is_unexplained(id) {
+            let seconds = (lease.ttl - lease.granted_ttl / 2).max(0) + 2;
             return Err(Error::Refused(format!(
-                "clients still renew leases at etcd directly, such as {id:016x} ({count} in all), and would keep locks that \
-                 this cluster gives to others; see its keys with `etcdctl lease timetolive --keys`, and give its client \
-                 this cluster's endpoints, or add --force"
+                "clients may still renew leases at etcd directly, such as {id:016x}, and would keep locks that this \
+                 cluster gives to others; see its keys with `etcdctl lease timetolive --keys`, and try again once its \
+                 client has renewed it through this cluster, or in {seconds} s if it has no client, or add --force"
             )));
         }
-        sleep(POLL).await;
     }
+    Ok(())
 }
 
 /// Fences etcd, and opens the cluster with its last state. Returns false if that must be repeated.

@@ -325,7 +325,7 @@ impl Upstream {
         self.report.lock().contenders.insert(key);
     }
 
-    /// Claims the renewal of a lease, which is about to be forwarded.
+    /// Claims the beginning of a lease's TTL, by a forwarded grant or renewal.
     pub fn note_renewal(&self, id: i64) {
         self.report.lock().renewals.insert(id);
     }

@@ -23,7 +23,7 @@ pub(crate) struct Report {
     /// The keys that etcd writes for locks and elections, whose responses come much later. If etcd
     /// chooses the lease, only the folder is known.
     pub(crate) contenders: BTreeSet<Key>,
-    /// The leases that were renewed.
+    /// The leases that were granted or renewed.
     pub(crate) renewals: BTreeSet<i64>,
     /// The calls that this cluster would have refused.
     pub(crate) refused_calls: u64,

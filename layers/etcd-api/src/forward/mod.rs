@@ -47,6 +47,8 @@ struct Unary<Request, Response> {
     /// Returns `None` if the response tells no more than the request did.
     outcome: fn(&Response) -> Option<Outcome>,
     header: fn(&mut Response) -> &mut Option<ResponseHeader>,
+    /// Returns the lease that the call has granted.
+    granted: fn(&Response) -> Option<i64>,
 }
 
 /// Starts a call, in etcd if there is an `upstream` and the method concerns its data.
@@ -81,9 +83,12 @@ impl Forwarding {
             ($request:ident => $response:ident, $needs:expr) => {
                 unary!($request => $response, $needs, |_| None)
             };
-            ($request:ident => $response:ident, $needs:expr, $outcome:expr) => {{
+            ($request:ident => $response:ident, $needs:expr, $outcome:expr) => {
+                unary!($request => $response, $needs, $outcome, |_| None)
+            };
+            ($request:ident => $response:ident, $needs:expr, $outcome:expr, $granted:expr) => {{
                 let method: Unary<etcd::$request, etcd::$response> =
-                    Unary { needs: $needs, outcome: $outcome, header: |response| &mut response.header };
+                    Unary { needs: $needs, outcome: $outcome, header: |response| &mut response.header, granted: $granted };
                 Box::pin(self.unary(input, method))
             }};
         }
@@ -97,7 +102,7 @@ impl Forwarding {
             "KV/RangeStream" => Box::pin(self.range_stream(input)),
             "Watch/Watch" => Box::pin(self.watch(input)),
             "Lease/LeaseKeepAlive" => Box::pin(self.keep_alive(input)),
-            "Lease/LeaseGrant" => unary!(LeaseGrantRequest => LeaseGrantResponse, needs::grant),
+            "Lease/LeaseGrant" => unary!(LeaseGrantRequest => LeaseGrantResponse, needs::grant, |_| None, |lease| Some(lease.id)),
             "Lease/LeaseRevoke" => unary!(LeaseRevokeRequest => LeaseRevokeResponse, needs::revoke),
             "Lease/LeaseTimeToLive" => unary!(LeaseTimeToLiveRequest => LeaseTimeToLiveResponse, needs::time_to_live),
             "Lease/LeaseLeases" => unary!(LeaseLeasesRequest => LeaseLeasesResponse, needs::leases),
@@ -152,6 +157,9 @@ impl Forwarding {
             return (self.run_here)(call.clone(), Input { encoding, body, received }).await;
         };
 
+        if let Some(id) = (method.granted)(&response) {
+            upstream.note_renewal(id);
+        }
         if needs.is_administrative {
             call.audit_act();
         }

@@ -183,22 +183,19 @@ fn the_switch_is_refused_while_something_would_be_left_behind() -> Outcome {
 fn the_switch_is_refused_while_a_holder_renews_its_lease_at_etcd() -> Outcome {
     let (plinth, etcd) = (Plinth::dev()?, Etcd::start(&[])?);
     let (cli, direct) = (&plinth.cli, etcdctl(&etcd.url)?);
-    cli.run(&["follow", "--from-etcd", &etcd.url])?;
 
-    // The holder has written nothing for so long that only its renewals show it.
+    // The holder has written and renewed before the cluster could see that.
     let granted = direct.run(&["lease", "grant", "600"])?;
     let lease = granted.split(' ').nth(1).context("no lease")?;
-    eventually("the write is noticed", || {
-        direct.run(&["put", "lock/holder", "v", "--lease", lease])?;
-        cli.fails(&["promote", "--dry-run"], "'lock/holder'")
-    })?;
-    eventually("the write is forgotten", || cli.run(&["promote", "--dry-run"]))?;
-
     let renewal = ["lease", "keep-alive", "--once", lease];
+    direct.run(&["put", "lock/holder", "v", "--lease", lease])?;
     direct.run(&renewal)?;
+
+    cli.run(&["follow", "--from-etcd", &etcd.url])?;
     cli.fails(&["promote"], &format!("at etcd directly, such as {lease}"))?;
 
-    etcdctl(&plinth.url())?.run(&renewal)?;
+    let forwarded = etcdctl(&plinth.url())?;
+    eventually("the renewal is forwarded", || forwarded.run(&renewal))?;
     cli.run(&["promote"])?;
     assert_eq!(cli.run(&["get", "lock/holder"])?, "v");
     Ok(())
