@@ -1,4 +1,7 @@
-//! Calls etcd as the follower's own user. Uses one member until that fails, and then the next.
+//! Calls etcd as one user. Uses one member until that fails, and then the next.
+//!
+//! etcd's JSON gateway would need no such code, but it is off in servers that start from a
+//! configuration file, and it refuses users who are identified by a certificate.
 
 use std::fs::File;
 use std::io;
@@ -27,8 +30,10 @@ pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// A member that takes longer to connect or to report its revision is left. etcd elects a leader sooner.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time limit of the job's calls.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A command may run far from etcd, and keeps no client waiting.
+const COMMAND_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit of the calls that are not forwarded.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between the probes of a connection that only waits.
 const IDLE_PROBE: Duration = Duration::from_secs(5);
 /// How far etcd may send ahead on the shared connection and for the job.
@@ -64,11 +69,33 @@ pub(crate) fn has_status(error: &CallError, status: &Status) -> bool {
     matches!(error, CallError::Status { message, .. } if *message == status.message)
 }
 
-/// The follower's access to an etcd.
+/// Returns true if another member, or a later attempt, may serve the call.
+#[must_use]
+pub fn is_unavailable(error: &CallError) -> bool {
+    match error {
+        CallError::Status { code, .. } => Code::from(code.cast_signed()) == Code::Unavailable,
+        CallError::Transport(_) => true,
+    }
+}
+
+/// The contents of a command's files. These may be pipes, which can be read only once.
+struct CommandFiles {
+    endpoints: Vec<Endpoint>,
+    password: Option<String>,
+}
+
+fn read_password(file: &str) -> anyhow::Result<String> {
+    let text = read_user_text(file).with_context(|| format!("cannot read {file}"))?;
+    Ok(text.trim_end_matches('\n').to_owned())
+}
+
+/// Access to an etcd, for a gateway or a command.
 pub struct Client {
     runtime: Runtime,
     scope: Scope,
     source: EtcdSource,
+    /// `None` in a gateway, which reads the files whenever it needs them, so that they can be replaced.
+    command_files: Option<CommandFiles>,
     /// The id that members must report, once it is known.
     cluster: Option<u64>,
     /// Selects the endpoint that is tried first.
@@ -90,12 +117,28 @@ impl Client {
             runtime: runtime.clone(),
             scope: scope.clone(),
             source: source.clone(),
+            command_files: None,
             cluster,
             turn: AtomicUsize::new(0),
             shared: tokio::sync::Mutex::default(),
             token: Mutex::default(),
             logging_in: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Reads the files of `source`, and returns a client for a command, without connecting. Its user
+    /// may have any grants, so it does not probe the members.
+    ///
+    /// # Errors
+    /// A URL or a file cannot be used.
+    pub fn for_command(scope: &Scope, source: &EtcdSource) -> anyhow::Result<Client> {
+        let endpoints: anyhow::Result<Vec<Endpoint>> =
+            source.endpoints.iter().map(|url| Endpoint::new(url, source)).collect();
+        let endpoints = endpoints?;
+        let password = source.password_file.as_deref().map(read_password).transpose()?;
+
+        let command_files = Some(CommandFiles { endpoints, password });
+        Ok(Client { command_files, ..Client::new(&Runtime::real(), scope, source, None) })
     }
 
     /// Returns true if etcd's refusal means that the follower must log in again.
@@ -111,11 +154,18 @@ impl Client {
         let (endpoints, first) = (&self.source.endpoints, self.turn.load(Ordering::Relaxed));
         let mut failures = Vec::new();
         for turn in first..first + endpoints.len() {
-            let url = &endpoints[turn % endpoints.len()];
-            match Box::pin(self.connect_to(url, window_bytes)).await {
+            let member = turn % endpoints.len();
+            let url = &endpoints[member];
+            match Box::pin(self.connect_to(member, window_bytes)).await {
                 Ok(connection) => {
                     self.turn.store(turn, Ordering::Relaxed);
                     return Ok(connection);
+                }
+                // Every member would refuse a command's login in the same way.
+                Err(error @ CallError::Status { .. })
+                    if self.command_files.is_some() && !is_unavailable(&error) =>
+                {
+                    return Err(error);
                 }
                 Err(error) => failures.push(format!("{url}: {error}")),
             }
@@ -123,14 +173,29 @@ impl Client {
         Err(CallError::Transport(anyhow!(failures.join("; "))))
     }
 
-    async fn connect_to(&self, url: &str, window_bytes: u32) -> Result<Connection, CallError> {
-        let (url, source) = (url.to_owned(), self.source.clone());
-        let endpoint = self.runtime.unblock(move || Endpoint::new(&url, &source)).await?;
-        let connecting = timeout(PROBE_TIMEOUT, endpoint.connect(&self.runtime, window_bytes));
+    /// Connects to the member with this index, and makes sure that the token is valid there.
+    async fn connect_to(&self, member: usize, window_bytes: u32) -> Result<Connection, CallError> {
+        let read;
+        let (endpoint, limit) = if let Some(files) = &self.command_files {
+            (&files.endpoints[member], COMMAND_CONNECT_TIMEOUT)
+        } else {
+            let (url, source) = (self.source.endpoints[member].clone(), self.source.clone());
+            read = self.runtime.unblock(move || Endpoint::new(&url, &source)).await?;
+            (&read, PROBE_TIMEOUT)
+        };
+        let connecting = timeout(limit, endpoint.connect(&self.runtime, window_bytes));
         let (connection, driver) = connecting.await.context("no connection in time")??;
         drop(self.scope.spawn("a connection to etcd", driver));
 
-        self.probe(&connection).await?;
+        // etcd asks for no login if the certificate has a name, and would judge the calls by that.
+        let token = self.token.lock().clone();
+        if token.is_none() || self.command_files.is_some() {
+            let login = timeout(limit, Box::pin(self.log_in(&connection, token)));
+            login.await.context("no response in time")??;
+        }
+        if self.command_files.is_none() {
+            self.probe(&connection).await?;
+        }
         Ok(connection)
     }
 
@@ -248,16 +313,19 @@ impl Client {
             return Ok(());
         }
 
-        let path = file.clone();
-        let text = self.runtime.unblock(move || read_user_text(path)).await;
-        let text = text.with_context(|| format!("cannot read {file}"))?;
-        let password = text.trim_end_matches('\n').to_owned();
+        let password = if let Some(files) = &self.command_files {
+            files.password.clone().unwrap_or_default()
+        } else {
+            let path = file.clone();
+            self.runtime.unblock(move || read_password(&path)).await?
+        };
         let request = AuthenticateRequest { name: name.clone(), password };
 
         let method = "/etcdserverpb.Auth/Authenticate";
         let token = match connection.call::<AuthenticateResponse>(method, None, &request).await {
             Ok(response) => Some(response.token),
             Err(error) if has_status(&error, &Status::AUTH_NOT_ENABLED) => None,
+            Err(error) if self.command_files.is_some() => return Err(error),
             // A forwarded caller must not take this for a refusal of its own credentials.
             Err(error) => return Err(anyhow!("cannot log in as {name}: {error}").into()),
         };
@@ -290,8 +358,11 @@ impl Client {
         }
     }
 
-    /// As [`save_snapshot`], on a connection of its own.
-    pub(crate) async fn snapshot(&self, directory: &Path) -> Result<io::Result<File>, CallError> {
+    /// Saves a snapshot in a temporary file without a name, on a connection of its own.
+    ///
+    /// # Errors
+    /// The outer error is etcd's. The inner one is that of the disk, which no retry cures.
+    pub async fn snapshot(&self, directory: &Path) -> Result<io::Result<File>, CallError> {
         let connection = self.connect(WINDOW_BYTES).await?;
         let token = self.token.lock().clone();
         save_snapshot(&self.runtime, &connection, token.as_deref(), directory).await

@@ -31,7 +31,7 @@ const OLD_CERTIFICATE: &str = "is an X.509 v1 certificate, and only v3 is accept
     extension, such as extendedKeyUsage=clientAuth in the -extfile of `openssl x509 -req`";
 
 /// A member's address, and the certificates for it.
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     /// The scheme and the authority.
     origin: String,
     /// `host:port`.
@@ -45,7 +45,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// The URL or a file cannot be used. The message names the flags of the command line.
-    pub fn new(url: &str, source: &EtcdSource) -> anyhow::Result<Endpoint> {
+    pub(crate) fn new(url: &str, source: &EtcdSource) -> anyhow::Result<Endpoint> {
         const FORM: &str = "--from-etcd must be URLs of the form http://host:port or https://host:port, separated by commas";
         let uri: Uri = url.parse().ok().context(FORM)?;
         let host = uri.host().context(FORM)?;
@@ -73,7 +73,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// The member is unreachable, or a handshake fails.
-    pub async fn connect(
+    pub(crate) async fn connect(
         &self,
         runtime: &Runtime,
         window_bytes: u32,
@@ -121,7 +121,7 @@ fn connector(source: &EtcdSource) -> anyhow::Result<TlsConnector> {
 ///
 /// # Errors
 /// The outer error is etcd's. The inner one is that of the disk, which no retry cures.
-pub async fn save_snapshot(
+pub(crate) async fn save_snapshot(
     runtime: &Runtime,
     connection: &Connection,
     token: Option<&str>,

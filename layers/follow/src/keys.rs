@@ -31,15 +31,12 @@ use tokio::time::{Instant, sleep_until};
 use crate::client::{Client, RANGE, WINDOW_BYTES, has_status, unusable};
 use crate::continuity::{Fingerprint, continues};
 use crate::holder::Holder;
+use crate::pages::{FIRST_PAGE_KEYS, next_page_keys};
 use crate::state::{FollowJob, Load, from_json, own_key, own_rows, set_json};
 use crate::translate::{check_fits, imported_key, version};
 
 /// The size of a commit, and of the events that are applied together.
 const COMMIT_BYTES: usize = 1 << 20;
-/// etcd limits a page only by its number of keys, which is therefore chosen from the previous page.
-const PAGE_BYTES: usize = 4 << 20;
-const FIRST_PAGE_KEYS: usize = 16;
-const PAGE_KEYS: usize = 5_000;
 /// The pause before a page whose revision was compacted is requested again.
 const PAGE_RETRY: Duration = Duration::from_millis(200);
 /// The interval at which the summary of changes is stored. The next holder replays the rest.
@@ -253,8 +250,7 @@ async fn load_page(holder: &Holder<'_>, limit: &mut usize) -> Result<Duration, E
         page => page.map_err(unusable)?,
     };
     let pause = began.elapsed().max(Duration::from_millis(1));
-    let fitting = PAGE_BYTES * page.kvs.len() / page.encoded_len().max(1);
-    *limit = fitting.clamp(1, PAGE_KEYS.min(4 * *limit));
+    *limit = next_page_keys(&page);
 
     let last = page.kvs.last().filter(|_| page.more);
     let end = last.map(|pair| Key::from([&pair.key[..], b"\0"].concat()));

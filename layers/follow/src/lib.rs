@@ -11,8 +11,9 @@
 //! | `renewers` | tells forwarded renewals from direct ones; no I/O |
 //! | `continuity` | notices that etcd's history is no longer the copied one; no I/O |
 //! | [`translate`] | turns etcd's keys and users into those of an import; no I/O |
-//! | [`endpoint`] | reaches one member, with TLS; `plinth import` uses it too |
-//! | `client` | calls etcd as the follower's own user, at any member |
+//! | [`pages`] | chooses the size of the pages of etcd's keys; no I/O |
+//! | `endpoint` | reaches one member, with TLS |
+//! | `client` | calls etcd as one user, at any member; the command line uses it too |
 //! | `state` | the stored rows, and the status that they give |
 //! | `freshness` | tells how old the copy of the users may be; no I/O |
 //! | `alarms` | fences etcd, and removes the fences of failed switches |
@@ -47,13 +48,14 @@ mod accounts;
 mod alarms;
 mod client;
 mod continuity;
-pub mod endpoint;
+mod endpoint;
 mod follower;
 mod freshness;
 mod holder;
 mod job;
 mod keys;
 mod leases;
+pub mod pages;
 mod renewers;
 mod rules;
 mod state;
@@ -62,7 +64,7 @@ pub mod translate;
 mod upstream;
 mod writers;
 
-pub use client::{Client, status_of};
+pub use client::{Client, is_unavailable, status_of};
 pub use follower::{Follower, Source};
 pub use rules::Outcome;
 pub use upstream::{Ending, EtcdStream, Upstream};

@@ -14,8 +14,8 @@ use std::collections::{BTreeSet, VecDeque};
 use plinth_api::import::ImportedKey;
 use plinth_api::import::comparison::{ComparedKeys, Difference, DifferenceKind, KeysQuery};
 use plinth_etcd::KeyValue;
+use plinth_follow::pages::{FIRST_PAGE_KEYS, next_page_keys};
 use plinth_types::Key;
-use prost::Message as _;
 
 use super::report::Report;
 use super::stores::{CatchUp, Stores};
@@ -25,10 +25,6 @@ use crate::output::escapes::escape;
 use crate::output::progress::{Progress, counted};
 use crate::output::{ErrorKind, USAGE};
 
-/// etcd limits a page only by its number of keys, which is therefore chosen from the sizes in the previous page.
-const PAGE_BYTES: usize = 4 << 20;
-const FIRST_PAGE_KEYS: usize = 16;
-const PAGE_KEYS: usize = 5_000;
 /// The revision with which a request to etcd selects the latest.
 const LATEST: i64 = 0;
 
@@ -131,8 +127,7 @@ impl KeyComparison {
             let Some(theirs) = stores.etcd(|etcd| etcd.page(from, to, revision, limit))? else {
                 return Ok(false);
             };
-            let bytes = theirs.encoded_len().max(1);
-            limit = (PAGE_BYTES * theirs.kvs.len() / bytes).clamp(1, PAGE_KEYS);
+            limit = next_page_keys(&theirs);
 
             for pair in &theirs.kvs {
                 while let Some(extra) = own.pop_front_if(|next| next.key.0 < pair.key) {

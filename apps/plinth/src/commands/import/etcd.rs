@@ -8,7 +8,6 @@
 //! A *tenant* is one prefix that joins a cluster with other keys. It takes the same steps, but only the prefix is unavailable,
 //! the import is the last change of each key, and it brings only its own leases, users and roles.
 
-mod channel;
 pub(crate) mod client;
 mod live;
 mod snapshot;

@@ -4,42 +4,38 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use bytes::Bytes;
 use plinth_etcd::{
-    AuthRolesResponse, AuthUsersResponse, AuthenticateRequest, AuthenticateResponse, KeyValue,
-    LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
-    RangeRequest, RangeResponse, Status,
+    AuthRolesResponse, AuthUsersResponse, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, Status,
 };
 use plinth_etcd_snapshot::{Accounts, accounts_of};
+use plinth_follow::is_unavailable;
+use plinth_follow::pages::{FIRST_PAGE_KEYS, next_page_keys};
 use plinth_grpc::CallError;
+use plinth_runtime::{Scope, ScopeGuard};
 use plinth_types::Key;
 use prost::Message;
 
-use super::channel::Channel;
 use crate::commands::import::flags::EtcdSourceArgs;
 use crate::connection::request::Refused;
 use crate::output::{FAILURE, USAGE};
 
-/// etcd limits a page only by its number of keys, which is therefore chosen from the sizes in the previous page.
-const PAGE_BYTES: usize = 8 << 20;
-const FIRST_PAGE_KEYS: usize = 16;
-const PAGE_KEYS: usize = 500;
 /// A call is retried for about as long as etcd needs to elect a leader or to restart.
 const RETRIES: usize = 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 const PERMISSION_DENIED: u32 = 7;
 const UNIMPLEMENTED: u32 = 12;
-const UNAVAILABLE: u32 = 14;
-const UNAUTHENTICATED: u32 = 16;
 
 /// The keys with a prefix in an etcd, and all its leases.
 pub(crate) struct Client {
-    channel: Channel,
+    connection: plinth_follow::Client,
+    /// Ends the connections.
+    _guard: ScopeGuard,
+    executor: tokio::runtime::Runtime,
+    members: usize,
     url: String,
-    login: Option<AuthenticateRequest>,
-    token: Option<String>,
     /// False until a call has succeeded. A wrong address fails at once instead of being retried.
     has_connected: bool,
     keys: RangeRequest,
@@ -51,13 +47,17 @@ impl Client {
     pub(crate) fn new(args: &EtcdSourceArgs, prefix: &[u8]) -> Result<Client, Refused> {
         let url = args.from_etcd.clone().unwrap_or_default();
         let usage = |error: anyhow::Error| Refused::new(USAGE, format!("{error:#}"));
-        let channel = Channel::new(args).map_err(usage)?;
-        let login = login(args).map_err(usage)?;
+        let source =
+            args.source(|path| Ok(path.to_owned())).map_err(|error| usage(error.into()))?;
+        let executor = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let executor = executor.map_err(|error| Refused::new(FAILURE, error.to_string()))?;
+        let (scope, guard) = Scope::new();
         Ok(Client {
-            channel,
+            connection: plinth_follow::Client::for_command(&scope, &source).map_err(usage)?,
+            _guard: guard,
+            executor,
+            members: source.endpoints.len(),
             url,
-            login,
-            token: None,
             has_connected: false,
             keys: range(prefix),
             snapshot: None,
@@ -86,7 +86,7 @@ impl Client {
             let page: RangeResponse = self.call("/etcdserverpb.KV/Range", &request)?;
             let Some(last) = page.kvs.last() else { return Ok(()) };
             request.key = [&last.key[..], b"\0"].concat().into();
-            limit = (PAGE_BYTES * page.kvs.len() / page.encoded_len()).clamp(1, PAGE_KEYS);
+            limit = next_page_keys(&page);
             let percent = visited * 100 / (visited + page.count.unsigned_abs()).max(1);
             visited += page.kvs.len() as u64;
             page.kvs.into_iter().try_for_each(|pair| visit(pair, percent))?;
@@ -115,7 +115,7 @@ impl Client {
             request.range_end = to.0.clone();
         }
 
-        self.retry(|channel, token| match channel.call("/etcdserverpb.KV/Range", token, &request) {
+        self.retry(async |etcd| match etcd.call("/etcdserverpb.KV/Range", &request).await {
             Err(CallError::Status { message, .. }) if message == Status::COMPACTED.message => {
                 Ok(None)
             }
@@ -125,10 +125,9 @@ impl Client {
 
     /// Returns the ids of the leases that exist now, or `None` if the caller may not read the keys of all leases.
     pub(crate) fn lease_ids(&mut self) -> Result<Option<Vec<i64>>, Refused> {
-        self.retry(|channel, token| {
+        self.retry(async |etcd| {
             let method = "/etcdserverpb.Lease/LeaseLeases";
-            match channel.call::<LeaseLeasesResponse>(method, token, &LeaseLeasesRequest::default())
-            {
+            match etcd.call::<LeaseLeasesResponse>(method, &LeaseLeasesRequest::default()).await {
                 Err(CallError::Status { code: PERMISSION_DENIED, .. }) => Ok(None),
                 response => Ok(Some(response?.leases.iter().map(|lease| lease.id).collect())),
             }
@@ -161,7 +160,7 @@ impl Client {
     ) -> Result<T, Refused> {
         let saved = match self.snapshot.take() {
             Some(file) => Ok(file),
-            None => self.retry(|channel, token| channel.snapshot(token))?,
+            None => self.retry(async |etcd| etcd.snapshot(&std::env::temp_dir()).await)?,
         };
         let copy = saved.and_then(|file| self.snapshot.insert(file).try_clone());
         copy.and_then(read).map_err(|error| {
@@ -174,19 +173,16 @@ impl Client {
 
     /// Returns `None` if the caller may not list the users.
     fn has_accounts(&mut self) -> Result<Option<bool>, Refused> {
-        self.retry(|channel, token| {
-            let users = match channel.call::<AuthUsersResponse>(
-                "/etcdserverpb.Auth/UserList",
-                token,
-                &(),
-            ) {
-                // A server that implements only a part of etcd's API may have no users at all.
-                Err(CallError::Status { code: UNIMPLEMENTED, .. }) => return Ok(Some(false)),
-                Err(CallError::Status { code: PERMISSION_DENIED, .. }) => return Ok(None),
-                response => response?.users,
-            };
+        self.retry(async |etcd| {
+            let users =
+                match etcd.call::<AuthUsersResponse>("/etcdserverpb.Auth/UserList", &()).await {
+                    // A server that implements only a part of etcd's API may have no users at all.
+                    Err(CallError::Status { code: UNIMPLEMENTED, .. }) => return Ok(Some(false)),
+                    Err(CallError::Status { code: PERMISSION_DENIED, .. }) => return Ok(None),
+                    response => response?.users,
+                };
             let roles =
-                channel.call::<AuthRolesResponse>("/etcdserverpb.Auth/RoleList", token, &())?.roles;
+                etcd.call::<AuthRolesResponse>("/etcdserverpb.Auth/RoleList", &()).await?.roles;
             Ok(Some(!users.is_empty() || !roles.is_empty()))
         })
     }
@@ -197,47 +193,32 @@ impl Client {
         method: &str,
         request: &impl Message,
     ) -> Result<Response, Refused> {
-        self.retry(|channel, token| channel.call(method, token, request))
+        self.retry(async |etcd| etcd.call(method, request).await)
     }
 
-    /// Repeats an attempt through elections, restarts and the expiry of its token, at each member in turn.
+    /// Repeats an attempt through elections and restarts, at each member in turn.
     fn retry<T>(
         &mut self,
-        attempt: impl Fn(&mut Channel, Option<&str>) -> Result<T, CallError>,
+        attempt: impl AsyncFn(&plinth_follow::Client) -> Result<T, CallError>,
     ) -> Result<T, Refused> {
-        let (mut retries, members) = (0_usize, self.channel.members());
+        let (mut retries, members) = (0_usize, self.members);
         let limit = if self.has_connected { RETRIES * members } else { members - 1 };
         loop {
-            let result = self.authenticate();
-            match result.and_then(|()| attempt(&mut self.channel, self.token.as_deref())) {
+            match self.executor.block_on(attempt(&self.connection)) {
                 Ok(response) => {
                     self.has_connected = true;
                     return Ok(response);
                 }
-                Err(error) if retries == limit => {
-                    return Err(self.describe(&error));
-                }
-                // The token has expired, or etcd has restarted.
-                Err(CallError::Status { code: UNAUTHENTICATED, .. }) => self.token = None,
-                Err(CallError::Transport(_) | CallError::Status { code: UNAVAILABLE, .. }) => {
-                    self.channel.leave_member();
-                    if (retries + 1).is_multiple_of(members) {
-                        std::thread::park_timeout(RETRY_PAUSE);
-                    }
-                }
+                Err(error) if retries < limit && is_unavailable(&error) => {}
                 Err(error) => return Err(self.describe(&error)),
             }
-            retries += 1;
-        }
-    }
 
-    fn authenticate(&mut self) -> Result<(), CallError> {
-        if let (Some(login), None) = (&self.login, &self.token) {
-            let response: AuthenticateResponse =
-                self.channel.call("/etcdserverpb.Auth/Authenticate", None, login)?;
-            self.token = Some(response.token);
+            self.executor.block_on(self.connection.leave_member());
+            retries += 1;
+            if retries.is_multiple_of(members) {
+                std::thread::park_timeout(RETRY_PAUSE);
+            }
         }
-        Ok(())
     }
 
     fn describe(&self, error: &CallError) -> Refused {
@@ -257,16 +238,6 @@ impl Client {
         };
         Refused::new(FAILURE, format!("cannot read etcd at {}: {error}{hint}", self.url))
     }
-}
-
-fn login(args: &EtcdSourceArgs) -> anyhow::Result<Option<AuthenticateRequest>> {
-    let (Some(name), Some(file)) = (&args.etcd_user, &args.etcd_password_file) else {
-        return Ok(None);
-    };
-    let text = plinth_runtime::read_user_text(file)
-        .with_context(|| format!("cannot read {}", file.display()))?;
-    let password = text.trim_end_matches('\n').to_owned();
-    Ok(Some(AuthenticateRequest { name: name.clone(), password }))
 }
 
 /// Returns the request for all keys with a prefix. A zero byte stands for the first key, and for the absence of an end.
