@@ -67,9 +67,9 @@ impl Plinth {
     }
 }
 
-/// A real etcd with one member.
+/// A real etcd.
 pub struct Etcd {
-    /// The client URL.
+    /// The first member's client URL.
     pub url: String,
     cluster: EtcdCluster,
     _directory: TempDir,
@@ -82,7 +82,29 @@ impl Etcd {
     /// # Errors
     /// It is not installed, or does not start.
     pub fn start(flags: &[&str]) -> anyhow::Result<Etcd> {
-        Etcd::run(tempfile::tempdir()?, flags)
+        Etcd::with_members(1, flags)
+    }
+
+    /// As [`Etcd::start`], with any number of members.
+    ///
+    /// # Errors
+    /// It is not installed, or does not start.
+    pub fn with_members(members: usize, flags: &[&str]) -> anyhow::Result<Etcd> {
+        Etcd::run(tempfile::tempdir()?, members, flags)
+    }
+
+    /// Returns the members' client URLs.
+    #[must_use]
+    pub fn urls(&self) -> &[String] {
+        self.cluster.urls()
+    }
+
+    /// Kills the member with this URL.
+    ///
+    /// # Errors
+    /// There is no such member, or it does not end.
+    pub fn kill(&mut self, url: &str) -> anyhow::Result<()> {
+        self.cluster.kill(url)
     }
 
     /// Restores a snapshot, and starts etcd from it.
@@ -99,7 +121,7 @@ impl Etcd {
             "--data-dir",
             &data,
         ])?;
-        Etcd::run(directory, &[])
+        Etcd::run(directory, 1, &[])
     }
 
     /// Kills the server, and starts it again with its data.
@@ -112,7 +134,7 @@ impl Etcd {
         self.cluster.wait_until_listening()
     }
 
-    fn run(directory: TempDir, flags: &[&str]) -> anyhow::Result<Etcd> {
+    fn run(directory: TempDir, members: usize, flags: &[&str]) -> anyhow::Result<Etcd> {
         // The shortest lease lasts one and a half election timeouts.
         let quick = [
             "--heartbeat-interval=20",
@@ -121,7 +143,7 @@ impl Etcd {
             "--unsafe-no-fsync",
         ];
         let flags = [&quick[..], flags].concat();
-        let cluster = EtcdCluster::start(&tool("etcd")?, directory.path(), 1, &flags)?;
+        let cluster = EtcdCluster::start(&tool("etcd")?, directory.path(), members, &flags)?;
         cluster.wait_until_listening()?;
         Ok(Etcd { url: cluster.urls()[0].clone(), cluster, _directory: directory })
     }

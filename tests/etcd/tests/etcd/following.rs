@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use etcd_client::{LockOptions, WatchOptions};
-use plinth_test_etcd::{Etcd, Plinth, Program, etcdctl};
+use plinth_test_etcd::{Certificates, Etcd, Plinth, Program, etcdctl};
 use plinth_test_processes::{PATIENCE, eventually};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
@@ -239,4 +239,86 @@ fn a_watch_from_the_next_revision_does_not_keep_the_others_from_their_progress()
         anyhow::Ok(())
     };
     block_on(async { timeout(PATIENCE, watch_across_the_switch).await? })
+}
+
+#[test]
+fn an_etcd_with_tls_and_users_is_followed_and_a_revocation_takes_effect() -> Outcome {
+    // The certificate's name is no user, so the follower must log in although etcd does not ask for that.
+    let (plinth, certificates) = (Plinth::dev()?, Certificates::new()?);
+    let (authority, (certificate, key)) = (certificates.authority(), certificates.issue("nobody")?);
+    let server = ["--cert-file", &certificate, "--key-file", &key, "--trusted-ca-file", &authority];
+    let etcd = Etcd::start(&[&server[..], &["--client-cert-auth"]].concat())?;
+    let direct =
+        etcdctl(&etcd.url)?.with(&["--cacert", &authority, "--cert", &certificate, "--key", &key]);
+    run(&direct, &["put a/old v", "user add root:secret", "user grant-role root root"])?;
+    run(&direct, &["role add a", "role grant-permission a readwrite a/ --prefix"])?;
+    run(&direct, &["user add ann:secret", "user grant-role ann a", "auth enable"])?;
+
+    let password = certificates.write("password", "secret")?;
+    let login =
+        ["--from-etcd", &etcd.url, "--etcd-user", "root", "--etcd-password-file", &password];
+    let trusting = plinth.cli.with(&login).with(&["--etcd-cacert", &authority]);
+    trusting.fails(&["follow"], "cannot use etcd")?;
+    let source = trusting.with(&["--etcd-cert", &certificate, "--etcd-key", &key]);
+    source.run(&["follow"])?;
+
+    let (direct, gateway) = (direct.with(&["--user=root:secret"]), etcdctl(&plinth.url())?);
+    let ann = gateway.with(&["--user=ann:secret"]);
+    eventually("the write is forwarded", || ann.run(&["put", "a/new", "w"]))?;
+    assert_eq!(direct.run(&["get", "a/new", "--print-value-only"])?, "w");
+    source.run(&["compare"])?;
+
+    run(&direct, &["user revoke-role ann a"])?;
+    eventually("the revocation is copied", || ann.fails(&["get", "a/new"], "permission denied"))?;
+    plinth.cli.run(&["promote"])?;
+    ann.fails(&["get", "a/new"], "permission denied")?;
+    let root = gateway.with(&["--user=root:secret"]);
+    assert_eq!(root.run(&["get", "a/", "--prefix", "--print-value-only"])?, "w\nv");
+    Ok(())
+}
+
+/// Returns the URL of the member that leads.
+fn leader(urls: &[String]) -> anyhow::Result<String> {
+    let listed = etcdctl(&urls.join(","))?.run(&["endpoint", "status", "--write-out=json"])?;
+    let members: Vec<Value> = serde_json::from_str(&listed)?;
+    let leads =
+        |member: &&Value| member["Status"]["leader"] == member["Status"]["header"]["member_id"];
+    let member = members.iter().find(leads).context("no member leads")?;
+    Ok(member["Endpoint"].as_str().context("no endpoint")?.to_owned())
+}
+
+#[test]
+fn following_and_the_switch_outlast_the_loss_of_etcds_leader() -> Outcome {
+    let (plinth, mut etcd) = (Plinth::dev()?, Etcd::with_members(3, &[])?);
+    let first_leader = eventually("etcd has a leader", || leader(etcd.urls()))?;
+    let mut others = etcd.urls().to_vec();
+    others.retain(|url| *url != first_leader);
+
+    // The cluster uses the first endpoint until that fails.
+    let endpoints = format!("{first_leader},{}", others.join(","));
+    let source = plinth.cli.with(&["--from-etcd", &endpoints]);
+    source.run(&["follow"])?;
+    let gateway = etcdctl(&plinth.url())?;
+    let granted = eventually("a lease", || gateway.run(&["lease", "grant", "600"]))?;
+    let lease = granted.split(' ').nth(1).context("no lease")?;
+    gateway.run(&["put", "key/before", "1", "--lease", lease])?;
+
+    etcd.kill(&first_leader)?;
+    eventually("another member leads", || leader(&others))?;
+    eventually("a write reaches it", || gateway.run(&["put", "key/after", "2"]))?;
+    eventually("the job continues", || plinth.cli.run(&["promote", "--dry-run"]))?;
+    source.run(&["compare"])?;
+
+    // The job has started again, and knows the lease's holder only by its next renewal.
+    eventually("the switch", || {
+        gateway.run(&["lease", "keep-alive", "--once", lease])?;
+        plinth.cli.run(&["promote"])
+    })?;
+    assert_eq!(gateway.run(&["get", "key/", "--prefix", "--print-value-only"])?, "2\n1");
+    assert!(gateway.run(&["lease", "timetolive", lease, "--keys"])?.contains("key/before"));
+    for url in &others {
+        let member = etcdctl(url)?;
+        eventually("the member is fenced", || member.fails(&["del", "absent"], "corrupt cluster"))?;
+    }
+    Ok(())
 }
