@@ -13,6 +13,7 @@
 mod backup;
 pub mod campaign;
 mod cluster;
+pub mod etcd_model;
 mod false_start;
 mod findings;
 mod finite_disk;

@@ -405,8 +405,8 @@ impl Seen {
         if setup.shape.recorded_level.is_some() {
             nemesis.spare_config();
         }
-        // Adding the tenants has changed the configuration, so the logs cannot show which one is the newest.
-        if setup.has_tenants() {
+        // Adding tenants or following etcd changes the configuration, so the logs cannot show which one is the newest.
+        if setup.has_tenants() || setup.variant == Some(Variant::Follow) {
             nemesis.spare_config();
         }
         // Without a configuration every log is needed, which no set of sufficient nodes has.

@@ -90,7 +90,7 @@ impl Setup {
     /// [`Variant`] with an operator or few copies. Two in nine of the remaining seeds have lasting faults, and then one in
     /// seventeen has tenants. Of the rest, about one in eight each loses a node, drains nodes, changes parameters, changes
     /// coordinators and changes shards, and one in sixteen each has fixed shards and balances load. Three in
-    /// forty of them are about value files. One seed in six adds a standby.
+    /// forty of them are about value files, and one in forty moves from etcd. One seed in six adds a standby.
     #[must_use]
     pub fn of(seed: u64) -> Setup {
         Setup { adds_standby: seed % 6 == 2, ..Setup::of_cluster(seed) }
@@ -116,6 +116,7 @@ impl Setup {
             5 => Setup::with_fixed_shards(),
             11 => Setup::balancing_load(),
             7 | 15 => match seed / 64 % 5 {
+                1 => Variant::Follow.setup(seed),
                 2 => Variant::TightDeletion.setup(seed),
                 3 => Variant::TightOverwrites.setup(seed),
                 4 => Variant::DamagedValues.setup(seed),
@@ -148,9 +149,9 @@ impl Setup {
         }
     }
 
-    /// Returns true if an operator who tests the value files is the only user.
-    pub(crate) fn is_about_value_files(&self) -> bool {
-        self.variant.is_some_and(Variant::is_about_value_files)
+    /// Returns true if the operator is the only user.
+    pub(crate) fn replaces_workloads(&self) -> bool {
+        self.variant.is_some_and(Variant::replaces_workloads)
     }
 
     /// Controls of other parts run without a backup, which would only slow them down.
@@ -159,7 +160,7 @@ impl Setup {
             return scenario.has_backup;
         }
         // The time that this saves pays for the lasting faults, the tenants' floods, and the large values.
-        if self.lasting.is_some() || self.has_tenants() || self.is_about_value_files() {
+        if self.lasting.is_some() || self.has_tenants() || self.replaces_workloads() {
             return false;
         }
         let allowed = [

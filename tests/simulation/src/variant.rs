@@ -1,5 +1,5 @@
 //! Variants of a seed: clusters with few copies, losses that need an operator, old format levels,
-//! lasting faults, tenants, and trouble with value files.
+//! lasting faults, tenants, trouble with value files, and a move from etcd.
 
 use std::fmt;
 use std::time::Duration;
@@ -83,6 +83,8 @@ pub enum Variant {
     TightOverwrites,
     /// Single values are damaged on every replica, while clients read and overwrite them.
     DamagedValues,
+    /// The cluster follows a model of etcd, forwards writes to it, and takes over.
+    Follow,
 }
 
 impl Variant {
@@ -142,13 +144,20 @@ impl Variant {
                 setup
             }
             Variant::DamagedValues => with_crashes(),
+            Variant::Follow => Setup { knobs: false, ..Setup::default() },
         };
         Setup { variant: Some(self), changes_parameters: Some(false), ..setup }
     }
 
-    /// Returns true if the variant is about value files. Its operator is then the only user.
-    pub(crate) const fn is_about_value_files(self) -> bool {
-        matches!(self, Variant::TightDeletion | Variant::TightOverwrites | Variant::DamagedValues)
+    /// Returns true if the operator is the only user.
+    pub(crate) const fn replaces_workloads(self) -> bool {
+        matches!(
+            self,
+            Variant::TightDeletion
+                | Variant::TightOverwrites
+                | Variant::DamagedValues
+                | Variant::Follow
+        )
     }
 
     /// Returns true if faults continue until an operator has finished.

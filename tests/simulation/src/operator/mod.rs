@@ -11,6 +11,7 @@
 //! | `values` | writes and checks values that are stored in files |
 //! | `tight_disks` | uses up the disks with such values, and requires the space of their garbage |
 //! | `damaged_values` | damages such values on every replica, and requires their repair |
+//! | `moves` | follows a model of etcd, and takes over from it |
 
 mod config_losses;
 mod damaged_values;
@@ -18,6 +19,7 @@ mod data_losses;
 mod interruptions;
 mod ledger;
 mod levels;
+mod moves;
 mod recorded_keys;
 mod tight_disks;
 mod values;
@@ -124,6 +126,7 @@ impl Operator {
                 Some(Variant::TightDeletion) => tight_disks::delete_tenant(&shift).await,
                 Some(Variant::TightOverwrites) => tight_disks::overwrite_tenant(&shift).await,
                 Some(Variant::DamagedValues) => damaged_values::damage_values(&shift).await,
+                Some(Variant::Follow) => moves::move_from_etcd(&shift).boxed_local().await,
                 _ => match &self.recording {
                     Some(recording) => levels::migrate(&shift, recording).await,
                     None => Ok(()),

@@ -189,7 +189,7 @@ impl Workloads {
         if setup.has_tenants() {
             return Workloads { has_tenants: true, ..Workloads::default() };
         }
-        if setup.is_about_value_files() {
+        if setup.replaces_workloads() {
             return Workloads { checks: true, ..Workloads::default() };
         }
         Workloads {

@@ -3,8 +3,6 @@
 //! Every gateway forwards quick writes, and slow ones that reach etcd seconds late. An operator disarms etcd's alarm right
 //! after the switch, so etcd accepts the late ones, and only the gateways' own rule protects them.
 
-mod model;
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,10 +11,10 @@ use anyhow::ensure;
 use futures::future::{join, join_all};
 use plinth_etcd::EventType;
 use plinth_test_simulation::Shape;
+use plinth_test_simulation::etcd_model::Etcd;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use self::model::Etcd;
 use crate::harness::{Testbed, simulate_on};
 
 const SECOND: Duration = Duration::from_secs(1);

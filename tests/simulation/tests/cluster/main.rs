@@ -9,6 +9,7 @@ mod check;
 mod controls;
 mod deltas;
 mod elections;
+mod following;
 mod hot_range;
 mod interruptions;
 mod joining;

@@ -19,14 +19,14 @@ fn assert_every_seed(campaign: &Campaign, is_expected: impl Fn(&Report) -> bool)
 }
 
 /// Asserts that a variant breaks nothing, and passes these marks.
-fn assert_passes(variant: Variant, marks: &[&str]) {
+pub(crate) fn assert_passes(variant: Variant, marks: &[&str]) {
     assert_every_seed(&campaign(variant), |report| {
         report.violations.is_empty() && marks.iter().all(|mark| report.marks.contains_key(*mark))
     });
 }
 
 /// Asserts that a control makes a variant fail at this step.
-fn assert_noticed(variant: Variant, control: &str, step: &str) {
+pub(crate) fn assert_noticed(variant: Variant, control: &str, step: &str) {
     assert_every_seed(&campaign(variant).with_control(control), |report| {
         report.fired > 0 && report.violations.iter().any(|violation| violation.seen.contains(step))
     });

@@ -24,22 +24,27 @@ use tokio::time::sleep;
 const DELAY: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(10);
 
+/// The state of the model, which its owner may change at any time.
 #[derive(Default)]
-pub(super) struct Etcd {
+pub struct Etcd {
     /// The event of each revision from 2 on.
     history: RefCell<Vec<Event>>,
-    pub(super) compacted: Cell<i64>,
+    /// The oldest revision that can be read.
+    pub compacted: Cell<i64>,
     /// The TTLs, by id.
-    pub(super) leases: RefCell<BTreeMap<i64, i64>>,
-    pub(super) alarms: RefCell<BTreeSet<u64>>,
-    pub(super) is_down: Cell<bool>,
+    pub leases: RefCell<BTreeMap<i64, i64>>,
+    /// The members that have the alarm.
+    pub alarms: RefCell<BTreeSet<u64>>,
+    /// While this is true, every connection is closed.
+    pub is_down: Cell<bool>,
     /// The revision of the users.
-    pub(super) auth_revision: Cell<u64>,
+    pub auth_revision: Cell<u64>,
     /// True while the users cannot be listed.
-    pub(super) hides_users: Cell<bool>,
+    pub hides_users: Cell<bool>,
     /// While this is true, requests to raise an alarm get no response, and only enter `held_alarms`.
-    pub(super) holds_alarms: Cell<bool>,
-    pub(super) held_alarms: RefCell<BTreeSet<u64>>,
+    pub holds_alarms: Cell<bool>,
+    /// The members of those requests.
+    pub held_alarms: RefCell<BTreeSet<u64>>,
 }
 
 fn decode<T: Message>(body: Bytes) -> Result<T, Status> {
@@ -51,7 +56,9 @@ fn encode(message: &impl Message) -> Result<Bytes, Status> {
 }
 
 impl Etcd {
-    pub(super) fn revision(&self) -> i64 {
+    /// Returns the latest revision.
+    #[must_use]
+    pub fn revision(&self) -> i64 {
         self.history.borrow().len() as i64 + 1
     }
 
@@ -60,7 +67,7 @@ impl Etcd {
     }
 
     /// Creates or deletes a key. No key is written twice.
-    pub(super) fn change(&self, kind: EventType, key: Bytes, lease: i64) {
+    pub fn change(&self, kind: EventType, key: Bytes, lease: i64) {
         let revision = self.revision() + 1;
         let pair = KeyValue {
             key,
@@ -74,7 +81,7 @@ impl Etcd {
     }
 
     /// Returns to the previous revision, as a restore from a snapshot does.
-    pub(super) fn undo(&self) {
+    pub fn undo(&self) {
         self.history.borrow_mut().pop();
     }
 
@@ -227,7 +234,7 @@ impl Etcd {
     }
 
     /// Serves until it is dropped.
-    pub(super) async fn serve(&self, mut listener: Listener) {
+    pub async fn serve(&self, mut listener: Listener) {
         let mut connections = FuturesUnordered::new();
         loop {
             tokio::select! {
