@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: help setup setup-test setup-full up down build test test-full test-slow test-long check fix deny sim soak test-power test-compose test-image test-upgrade \
-  test-kubernetes test-pods test-helm test-alerts test-connections test-snapshot test-standby test-absence test-space test-large test-model bench cost profile scale release package test-package
+  test-kubernetes test-pods test-helm test-alerts test-connections test-snapshot test-standby test-follow test-absence test-space test-large test-model bench cost profile scale release package test-package
 
 # Set-up puts nextest there if the machine has none.
 export PATH := $(CURDIR)/target/tools/bin:$(PATH)
@@ -179,6 +179,12 @@ test-standby: setup ## measure a standby's lag, switch to it and back, and promo
 	@tools/external/s3-server
 	$(if $(EXECUTABLE),,$(BUILD))
 	tools/isolate $(PYTHON) -m standby $(or $(EXECUTABLE),$(PLINTH)) --keys $(KEYS) --seconds $(SECONDS) $(if $(KEEP),--keep $(KEEP))
+
+test-follow: MEGABYTES ?= 2000
+test-follow: SECONDS ?= 30
+test-follow: setup-full ## measure the lag, the forwarding and the pause of a move from a running etcd
+	$(if $(EXECUTABLE),,$(BUILD))
+	tools/isolate $(PYTHON) -m follow $(or $(EXECUTABLE),$(PLINTH)) --megabytes $(MEGABYTES) --seconds $(SECONDS)
 
 test-absence: MINUTES ?= 30
 test-absence: DISK_MIB ?= 2048

@@ -3,6 +3,7 @@
 Deployments, StatefulSets, Jobs, custom resources and a Helm release are rolled out, scaled and deleted, while the
 store's members are upgraded, killed and frozen, and one is replaced. No pod may restart, no controller may lose its
 leadership, and no informer may list again. etcd is the control: its restarts and lists are counted, and fail nothing.
+With `move`, the store is not disturbed, but changes from etcd to Plinth.
 """
 
 import argparse
@@ -18,6 +19,7 @@ from harness import CheckError, require
 from harness.authority import Authority
 
 from .disruptions import Disruptions
+from .move import move
 from .node import Node, eventually
 from .stores import MEMBERS, Etcd, Plinth, Store
 from .workloads import Workloads, prepare
@@ -76,7 +78,7 @@ def run(store: Store, node: Node, freeze_seconds: float) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser("pods", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("system", choices=("plinth", "etcd"))
+    parser.add_argument("system", choices=("plinth", "etcd", "move"))
     parser.add_argument("--executable", type=Path, required=True, help="Plinth")
     parser.add_argument("--previous", type=Path, help="the release that founds the cluster; by default the same")
     parser.add_argument("--logs", type=Path, required=True, help="a new directory")
@@ -91,14 +93,21 @@ def main() -> int:
         clients.create()
 
         store: Store
-        if arguments.system == "plinth":
-            store = Plinth(data, logs, clients, executable, (arguments.previous or executable).resolve())
+        etcd = Path(shutil.which("etcd") or "etcd")
+        if arguments.system == "etcd":
+            store = Etcd(data, logs, clients, etcd)
         else:
-            store = Etcd(data, logs, clients, Path(shutil.which("etcd") or "etcd"))
+            previous = arguments.previous if arguments.system == "plinth" else None
+            store = Plinth(data, logs, clients, executable, (previous or executable).resolve())
 
         try:
             with store.up():
-                count = run(store, Node(logs), arguments.freeze_seconds)
+                if arguments.system == "move" and isinstance(store, Plinth):
+                    source = Etcd(data.with_name("etcd"), logs, clients, etcd)
+                    with source.up():
+                        count = move(source, store, Node(logs))
+                else:
+                    count = run(store, Node(logs), arguments.freeze_seconds)
             require(count == 0 or arguments.system == "etcd", f"Kubernetes was disrupted {count} times")
         except CheckError as error:
             print(f"FAIL: {arguments.system}: {error}; the logs are in {logs}")

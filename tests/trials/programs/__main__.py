@@ -2,6 +2,7 @@
 
 faults  Patroni, Traefik and CoreDNS keep working through a rolling restart and a frozen node
 move    a protected etcd with Patroni moves to Plinth and back, and every password stays the same
+follow  Plinth follows that etcd, and takes over while Patroni and its database keep writing
 
 The trials need the programs and the Python environment that `tools/setup full` installs.
 """
@@ -15,12 +16,12 @@ from pathlib import Path
 from harness import CheckError
 
 from .faults import faults
-from .move import move
+from .move import follow, move
 from .stores import EtcdStore, PlinthStore, Store
 
 
 def main() -> int:
-    trials = {trial.__name__: trial for trial in (faults, move)}
+    trials = {trial.__name__: trial for trial in (faults, move, follow)}
     parser = argparse.ArgumentParser("programs", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("plinth", help="the executable, or `etcd` to check the trial itself against etcd")
     parser.add_argument("trial", choices=trials)

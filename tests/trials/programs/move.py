@@ -1,17 +1,21 @@
 """Moves a protected etcd with Patroni to Plinth and back, as docs/etcd/migration.md and compatibility.md describe.
 
-Patroni is paused and stopped for each move, and PostgreSQL keeps running. Only the hosts in Patroni's file change.
+Only the hosts in Patroni's file change, and PostgreSQL keeps running. With snapshots, Patroni is paused and stopped for
+each move. With `plinth follow`, it restarts once to read its new hosts, and runs through the switch.
 """
 
+import json
 import secrets
+import threading
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from harness import request, require, wait_for
+from harness import CheckError, request, require, wait_for
+from harness.background import beside
 
 from .patroni import PREFIX, SCOPE, Patroni
-from .stores import EtcdStore, Store
+from .stores import EtcdStore, PlinthStore, Store
 from .tools import TIMEOUT_SECONDS, Etcdctl, Login, attempt
 
 ROOT = Login("root", secrets.token_hex(8))
@@ -119,3 +123,87 @@ def move(plinth: Store, work: Path) -> None:
                 patroni.patronictl("resume", "--wait")
                 check_patroni(patroni, restored, 3)
         print("ok: back on etcd")
+
+
+class Writes:
+    """Rows in PostgreSQL and keys in the store. None is repeated, and none may fail."""
+
+    def __init__(self, patroni: Patroni, store: Store) -> None:
+        self._patroni, self._etcdctl = patroni, Etcdctl(store.urls, PATRONI)
+        self.count = 0
+        patroni.sql("CREATE TABLE ledger (number integer)")
+
+    def run(self, ending: threading.Event) -> None:
+        while not ending.wait(0.05):
+            self._etcdctl.run("put", f"{PREFIX}ledger/{self.count}", "")
+            self._patroni.sql(f"INSERT INTO ledger VALUES ({self.count})")
+            self._patroni.probe()
+            self.count += 1
+
+    def check(self) -> None:
+        rows = self._etcdctl.json("get", f"{PREFIX}ledger/", "--prefix").get("kvs", [])
+        versions = [row["version"] for row in rows]
+        require(versions == [1] * self.count, f"{self.count} keys were written once, but the versions are {versions}")
+        require(self._patroni.sql("SELECT count(*) FROM ledger") == str(self.count), "PostgreSQL has lost rows")
+
+
+def promote(plinth: PlinthStore) -> None:
+    """Repeats the switch while it is refused for Patroni's earlier writes and lease at etcd, and for nothing else."""
+
+    def has_switched() -> bool:
+        try:
+            print(plinth.run("promote", "--yes"), end="")
+        except CheckError as error:
+            if "etcd directly" not in str(error):
+                raise
+            return False
+        return True
+
+    wait_for("the switch succeeds", has_switched, TIMEOUT_SECONDS, interval=1)
+
+
+def follow(plinth: Store, work: Path) -> None:
+    if not isinstance(plinth, PlinthStore):
+        raise CheckError("only Plinth can follow an etcd")
+    patroni, first, password = Patroni(work, PATRONI), EtcdStore(work / "etcd"), work / "password"
+    password.write_text(ROOT.password)
+    source = [f"--from-etcd={','.join(first.urls)}", f"--etcd-user={ROOT.user}", f"--etcd-password-file={password}"]
+
+    with patroni.postgresql_lifetime(), plinth.up(), first.up():
+        protect(first)
+        with patroni.agent(first.urls):
+            check_patroni(patroni, first, 1)
+            plinth.run("follow", *source)
+            plinth.run("compare", *source)
+            patroni.patronictl("pause", "--wait")
+        print("ok: following")
+
+        # The leader's key must keep its create revision and its lease during this block.
+        with patroni.agent(plinth.urls):
+            patroni.patronictl("resume", "--wait")
+            check_patroni(patroni, plinth, 2)
+            print("ok: forwarded")
+
+            writes = Writes(patroni, plinth)
+            with beside(writes.run) as raise_errors:
+
+                def await_writes() -> None:
+                    wanted = writes.count + 3
+
+                    def has_written() -> bool:
+                        raise_errors()
+                        return writes.count >= wanted
+
+                    wait_for("the writes continue", has_written, TIMEOUT_SECONDS)
+
+                await_writes()
+                promote(plinth)
+                await_writes()
+                changes = json.loads(plinth.run("follow", "--json"))["etcd"]["direct_writes"]
+                require(not changes, f"etcd has changed after the switch: {changes}")
+
+                first.stop(0)
+                check_patroni(patroni, plinth, 3)
+            writes.check()
+            check_protection(plinth)
+        print("ok: on Plinth")

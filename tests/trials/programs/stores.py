@@ -67,6 +67,10 @@ class PlinthStore(Store):
             with ThreadPoolExecutor() as pool:
                 list(pool.map(self.stop, range(self._cluster.nodes)))
 
+    def run(self, *arguments: str) -> str:
+        """Runs a command as the administrator."""
+        return self._cluster.run(*arguments)
+
     def start(self, node: int) -> None:
         self._nodes.start(node)
 

@@ -29,3 +29,8 @@ fn patroni_traefik_and_coredns_survive_a_rolling_restart_and_a_frozen_node() -> 
 fn a_protected_etcd_with_patroni_moves_to_plinth_and_back_with_its_passwords() -> Outcome {
     run_trial("move")
 }
+
+#[test]
+fn patroni_keeps_writing_and_leading_through_the_switch_from_a_followed_etcd() -> Outcome {
+    run_trial("follow")
+}

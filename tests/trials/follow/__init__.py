@@ -1,0 +1,1 @@
+"""Measures a move from a running etcd."""
