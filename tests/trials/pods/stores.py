@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from harness import exchange, frozen, kill_trees, require, spawn, wait_for
+from harness import CheckError, exchange, frozen, kill_trees, require, spawn, wait_for
 from harness.authority import Authority
 from harness.processes import Command, Process, process_tree
 from harness.real_etcd import PEER_PORT, RealEtcd
@@ -47,8 +47,8 @@ class Store(abc.ABC):
         """Starts the members of a new cluster, and waits until the API server can use it."""
 
     @abc.abstractmethod
-    def is_whole(self) -> bool:
-        """Returns true if all members serve, and any one of them may fail."""
+    def shortcoming(self) -> str | None:
+        """Returns what is wrong, or None if all members serve and any one of them may fail."""
 
     @abc.abstractmethod
     def upgrade(self) -> Iterator[str]:
@@ -93,13 +93,20 @@ class Store(abc.ABC):
         return frozen(lambda: process_tree(self._processes[member].pid))
 
     def await_whole(self) -> None:
+        last: str | None = "a member does not respond"
+
         def is_whole() -> bool:
+            nonlocal last
             for member, process in self._processes.items():
                 require(process.poll() is None, f"member {member} has exited with status {process.returncode}")
-            return self.is_whole()
+            last = self.shortcoming()
+            return last is None
 
         unreachable = (OSError, http.client.HTTPException)
-        wait_for("the store is whole", is_whole, TIMEOUT_SECONDS, interval=0.5, ignoring=unreachable)
+        try:
+            wait_for("the store is whole", is_whole, TIMEOUT_SECONDS, interval=0.5, ignoring=unreachable)
+        except CheckError as error:
+            raise CheckError(f"{error}; last seen: {last}") from None
 
 
 class Plinth(Store):
@@ -168,7 +175,7 @@ class Plinth(Store):
         prefixes = ("/registry/", "compact_rev_key")
         self.run("users", "add", USER, *(f"--{to}={it}" for to in ("read", "write", "watch") for it in prefixes))
 
-    def is_whole(self) -> bool:
+    def shortcoming(self) -> str | None:
         trust = ssl.create_default_context(cafile=self.authority)
         token = (self._secrets / "admin-token").read_text().strip()
         headers = {"Accept": "application/json", "Authorization": f"Bearer {token}"}
@@ -176,10 +183,11 @@ class Plinth(Store):
         for host in self.HOSTS:
             with contextlib.closing(http.client.HTTPSConnection(host, 4000, timeout=10, context=trust)) as gateway:
                 if exchange(gateway, "GET", "/rejoined", None, headers).status != 200:
-                    return False
-                if exchange(gateway, "GET", "/v1/status", None, headers).json().get("health") != "ready":
-                    return False
-        return True
+                    return f"{host} has not rejoined"
+                status = exchange(gateway, "GET", "/v1/status", None, headers).json()
+                if status.get("health") != "ready":
+                    return f"{host} reports {status.get('findings', status)}"
+        return None
 
     def upgrade(self) -> Iterator[str]:
         self._executable = self._newest
@@ -234,8 +242,9 @@ class Etcd(Store):
         self.await_whole()
         self._state = "existing"
 
-    def is_whole(self) -> bool:
-        return self.attempt("endpoint", "health").returncode == 0
+    def shortcoming(self) -> str | None:
+        result = self.attempt("endpoint", "health")
+        return None if result.returncode == 0 else result.stderr
 
     def upgrade(self) -> Iterator[str]:
         for member in MEMBERS:
