@@ -5,6 +5,7 @@
 //! to the quota. A protocol may ask some of these questions earlier, to refuse a request at the
 //! point that its clients expect, but nothing depends on that.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -224,6 +225,45 @@ impl<'a> Transaction<'a> {
     /// may learn this much.
     pub async fn has_lease(&self, id: LeaseId) -> Result<bool, ClientError> {
         Ok(self.unchecked.lease(id).await?.is_some())
+    }
+
+    /// Returns the lease, if any, of each of `keys` that the transaction has set or deleted. The
+    /// rows that it reads do not show these leases.
+    pub fn buffered_leases(&self, keys: &[Key]) -> BTreeMap<Key, Option<LeaseId>> {
+        let keys: BTreeSet<&Key> = keys.iter().collect();
+        let mut leases = BTreeMap::new();
+        let mut note = |key: &Key, lease: Option<LeaseId>| {
+            if keys.contains(key) {
+                leases.insert(key.clone(), lease);
+            }
+        };
+
+        self.unchecked.for_each_mutation(|mutation, _| match mutation {
+            // A lease row follows the put of its key.
+            Mutation::Set { key, value } => match key.of_lease_row() {
+                Some(leased) => note(&leased, Lease::id_in(value.as_bytes())),
+                None => note(key, None),
+            },
+            Mutation::Clear { key } => note(key, None),
+            Mutation::ClearRange(range) => {
+                for key in keys.iter().filter(|key| range.contains(key.as_bytes())) {
+                    note(key, None);
+                }
+            }
+            // An atomic operation leaves the lease as it is.
+            _ => {}
+        });
+        leases
+    }
+
+    /// Returns the lease that a key has at the read version, whatever the transaction has written.
+    /// This adds no conflict, so read the key too.
+    pub async fn stored_lease(&self, key: &Key) -> Result<Option<LeaseId>, BodyError> {
+        self.scoped.authorize_read(&KeyRange::single(key))?;
+        let version = self.unchecked.read_version().await?;
+        let keys = std::slice::from_ref(key);
+        let rows = self.scoped.database().rows_at(keys, version, 0, self.scoped.deadline()).await?;
+        Ok(rows.into_iter().flatten().find_map(|row| row.lease))
     }
 
     /// Conflicts with the end of an open lease, but not with its renewals.

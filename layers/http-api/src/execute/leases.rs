@@ -88,12 +88,25 @@ async fn present_leases(
         BodyError::from(Failure::new(ErrorCode::KeyNotFound, detail))
     };
 
+    let buffered = transaction.buffered_leases(keys);
     let (mut leases, mut checked) = (BTreeMap::new(), BTreeSet::new());
     for batch in keys.chunks(READ_BATCH_KEYS) {
         let rows = transaction.get_rows(batch, Isolation::Serializable, 0).await?;
         for (key, row) in batch.iter().zip(rows) {
             let Some(row) = row else { return Err(gone(key)) };
-            let Some(id) = row.lease else { continue };
+
+            // An earlier step of an interactive transaction has chosen and checked this lease.
+            if let Some(lease) = buffered.get(key) {
+                leases.extend(lease.map(|id| (key.clone(), id)));
+                continue;
+            }
+
+            // After an earlier step's atomic operation, the row has no version and shows no lease.
+            let lease = match row.changed {
+                Some(_) => row.lease,
+                None => transaction.stored_lease(key).await?,
+            };
+            let Some(id) = lease else { continue };
 
             // A large lease ends before its last keys are removed.
             if checked.insert(id) && !transaction.has_lease(id).await? {

@@ -10,7 +10,7 @@ use plinth_data::FirstRead;
 use plinth_data::errors::invalid;
 use plinth_data::probes::Probes;
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT};
+use plinth_types::{Key, KeyRange, LARGE_VALUE_LIMIT, RangeSet};
 
 use super::condition::Expected;
 use super::listing::{ANSWER_BYTES, DEFAULT_ROWS, MAX_ROWS, bounded, max_bytes};
@@ -111,7 +111,8 @@ impl Plan {
             }
             _ => false,
         });
-        let actions = changes.into_iter().map(Action::from).collect();
+        let actions: Vec<Action> = changes.into_iter().map(Action::from).collect();
+        check_kept_leases(&actions)?;
         Ok(Plan { checks, reads: Vec::new(), actions, lacks_offset, returning: false })
     }
 
@@ -261,6 +262,33 @@ fn read_spec(read: Reading, field: &str) -> Result<ReadSpec, Failure> {
         return Err(invalid(field, format!("{field}: limit must be 1 to {MAX_ROWS}, not {limit}")));
     }
     Ok(ReadSpec::Range { range, limit, reverse })
+}
+
+/// Refuses `keep_lease` for a key that an earlier mutation of the request changes. Leases are read
+/// before the first mutation, so the key would get back the one that it has just lost.
+fn check_kept_leases(actions: &[Action]) -> Result<(), Failure> {
+    let keeps_lease = |action: &Action| matches!(action, Action::SetLeased(.., KeyLease::Kept));
+    if !actions.iter().any(keeps_lease) {
+        return Ok(());
+    }
+
+    let mut written = RangeSet::default();
+    for (index, action) in actions.iter().enumerate() {
+        match action {
+            Action::SetLeased(key, _, KeyLease::Kept) if written.contains(key) => {
+                let field = format!("mutations[{index}]");
+                let detail = format!(
+                    "{field}: keep_lease follows another mutation of the key {key}; write the key only once"
+                );
+                return Err(invalid(&field, detail));
+            }
+            Action::SetLeased(.., KeyLease::Kept)
+            | Action::StampedKey(..)
+            | Action::StampedTextKey(..) => {}
+            _ => written.insert(&changed(action)),
+        }
+    }
+    Ok(())
 }
 
 /// Returns the key of a mutation, unless it has a range or its key is not known before the commit.
