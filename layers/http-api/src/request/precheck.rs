@@ -1,10 +1,11 @@
 //! Permanent errors that can be reported while the cluster's users are unknown.
 
 use plinth_access::errors::{failed, system_key};
+use plinth_api::commit_proxy::StampPart;
 use plinth_api::gateway::Action;
 use plinth_data::ClientError;
 use plinth_service::Failure;
-use plinth_types::{Key, KeyRange, Value, Versionstamp};
+use plinth_types::{Key, KeyRange, Value};
 
 use super::errors::ended;
 use super::plan::Plan;
@@ -53,10 +54,15 @@ impl Precheck for Plan {
     fn precheck(&self) -> Result<(), Failure> {
         self.read_ranges().chain(self.write_ranges()).try_for_each(|range| range.precheck())?;
         for action in &self.actions {
-            if let Action::StampedKey(Key(bytes), offset, _)
-            | Action::StampedValue(_, Value(bytes), offset) = action
-                && offset.saturating_add(Versionstamp::LENGTH) > bytes.len()
-            {
+            let (part, bytes, offset) = match action {
+                Action::StampedKey(Key(bytes), offset, _) => (StampPart::Key, bytes, offset),
+                Action::StampedTextKey(Key(bytes), offset, _) => {
+                    (StampPart::TextKey, bytes, offset)
+                }
+                Action::StampedValue(_, Value(bytes), offset) => (StampPart::Value, bytes, offset),
+                _ => continue,
+            };
+            if offset.saturating_add(part.width()) > bytes.len() {
                 return Err(failed(ClientError::StampPlace));
             }
         }

@@ -212,6 +212,45 @@ fn an_update_keeps_its_lease_and_does_not_revive_an_expired_key() -> Result<(), 
 }
 
 #[test]
+fn an_update_keeps_the_lease_that_its_own_transaction_has_written() -> Result<(), String> {
+    simulate(1, None, async |bed| {
+        let client = &bed.anonymous;
+        let keep = |key: &str| json!({"put": {"key": key, "value": "busy", "keep_lease": true}});
+        let register = json!({"put": {"key": "new", "value": "idle", "ttl": "1h"}});
+        client.send("PUT /v1/keys/old?ttl=1h idle").await.json();
+        client.send("PUT /v1/keys/freed?ttl=1h idle").await.json();
+        let zero = json!({"put": {"key": "sum", "value": {"b64": "AAAAAAAAAAA="}, "ttl": "1h"}});
+        transact(client, json!({"mutations": [zero]})).await.json();
+
+        let id = client.send("POST /v1/transactions/begin").await.field("transaction");
+        let add = json!({"add": {"key": "sum", "operand": 1}});
+        let steps = [
+            [keep("old"), keep("old")],
+            [register, keep("new")],
+            [put("freed", ""), keep("freed")],
+            [add, keep("sum")],
+        ];
+        for mutation in steps.into_iter().flatten() {
+            let step = json!({"mutations": [mutation]});
+            client.send(&format!("POST /v1/transactions/{id}/operations {step}")).await.json();
+        }
+        client.send(&format!("POST /v1/transactions/{id}/commit")).await.json();
+
+        let page = client.send("GET /v1/keys").await.json();
+        assert_eq!(keys_of(&page["items"]), ["freed", "new", "old", "sum"]);
+        let has_lease = [0, 1, 2, 3].map(|index| page["items"][index]["lease_hash"].is_string());
+        assert_eq!(has_lease, [false, true, true, true]);
+
+        // Within one request, the key would get back the lease that it has just lost.
+        for first in [put("old", ""), json!({"delete_range": {"prefix": "o"}})] {
+            let reply = transact(client, json!({"mutations": [first, keep("old")]})).await;
+            assert_eq!(problem(&reply, "invalid_request")["facts"]["field"], "mutations[1]");
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn a_queue_has_text_keys_and_is_read_and_trimmed_from_any_of_them() -> Result<(), String> {
     simulate(1, None, async |bed| {
         let client = &bed.anonymous;
@@ -226,6 +265,11 @@ fn a_queue_has_text_keys_and_is_read_and_trimmed_from_any_of_them() -> Result<()
         assert_eq!(listed(client, "prefix=q/").await, keys);
         assert_eq!(listed(client, &format!("prefix=q/&from={}", keys[1])).await, keys[1..]);
         assert!(listed(client, "prefix=q/&from=r").await.is_empty());
+
+        // The text needs twice the ten bytes of a binary versionstamp.
+        let short = json!({"key": "q/0123456789", "value": "", "text": true, "offset": 2});
+        let request = json!({"mutations": [{"set_versionstamped_key": short}]});
+        problem(&transact(client, request).await, "invalid_request");
 
         let trim = json!({"delete_range": {"prefix": "q/", "to": keys[2]}});
         transact(client, json!({"mutations": [trim]})).await.json();
@@ -273,6 +317,8 @@ fn a_flag_may_be_bare_and_no_body_or_listed_parameter_is_ignored() -> Result<(),
         for request in [
             format!(r#"PUT /v1/leases/{lease} {{"ttl":"5s"}}"#),
             r#"GET /v1/keys {"prefix":"b"}"#.to_owned(),
+            r#"GET /v1/space {"prefix":"b"}"#.to_owned(),
+            r#"GET /v1/status {"node":"b"}"#.to_owned(),
             "DELETE /v1/keys/a v".to_owned(),
             r#"POST /v1/transactions/begin {"checks":[]}"#.to_owned(),
         ] {

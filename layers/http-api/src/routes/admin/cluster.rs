@@ -18,7 +18,7 @@ use plinth_api::gateway::ClusterStatus;
 use plinth_api::resources::ResourceHistory;
 use plinth_api::{Answered, ErrorCode, Nothing, Target, director};
 use plinth_service::{
-    Answer, Caller, Condition, Fails as _, Failure, Json, LED, Query, Routes, changed,
+    Answer, Caller, Condition, Fails as _, Failure, Json, LED, NoBody, Query, Routes, changed,
     config_response, fetch_metrics, metrics_response, operations, tagged,
 };
 use plinth_status::coordinators::ASK;
@@ -131,7 +131,11 @@ async fn live(gateway: &HttpGateway) -> Result<LiveLayout, Failure> {
 
 /// Returns a summary of the cluster and a diagnosis of its problems. Also works during an outage.
 #[utoipa::path(get, path = "/v1/status", operation_id = "get_status", tag = "cluster", responses((status = 200, body = ClusterStatus)))]
-async fn status(State(gateway): State<HttpGateway>, caller: Caller) -> Answer<ClusterStatus> {
+async fn status(
+    State(gateway): State<HttpGateway>,
+    caller: Caller,
+    _: NoBody,
+) -> Answer<ClusterStatus> {
     Ok(Json(caller.view(gateway.observer.status().await)))
 }
 
@@ -175,7 +179,7 @@ async fn config(
 /// Returns the configuration as the storages hold it: a line with the key and value of each system row.
 #[utoipa::path(get, path = "/v1/config/stored", operation_id = "get_stored_config", tag = "cluster",
     responses((status = 200, content_type = "text/plain", body = String)))]
-async fn stored_config(State(gateway): State<HttpGateway>) -> Result<String, Failure> {
+async fn stored_config(State(gateway): State<HttpGateway>, _: NoBody) -> Result<String, Failure> {
     list_rows(&gateway.observer.readiness, gateway.engine.deadline()).await.map_err(failed)
 }
 

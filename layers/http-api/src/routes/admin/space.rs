@@ -3,7 +3,7 @@
 use axum::response::{IntoResponse as _, Response};
 use plinth_api::ErrorCode;
 use plinth_api::space::{FolderQuery, SpaceUsage};
-use plinth_service::{Fails as _, Failure, Json, Routes};
+use plinth_service::{Fails as _, Failure, Json, NoBody, Routes};
 use plinth_types::KeyRange;
 use utoipa_axum::routes;
 
@@ -31,6 +31,7 @@ pub(crate) fn routes() -> Routes<HttpGateway> {
 async fn space(
     admitted: Admitted,
     Parsed(query): Parsed<FolderQuery>,
+    _: NoBody,
 ) -> Result<Response, Failure> {
     let range = KeyRange::of_prefix(&query.prefix);
     let scoped = admitted.authenticate(&range).await?;
