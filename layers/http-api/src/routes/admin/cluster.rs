@@ -25,12 +25,13 @@ use plinth_status::coordinators::ASK;
 use plinth_status::format_level::lockout;
 use plinth_status::stored_config::list_rows;
 use plinth_system_config::{Feature, SystemConfig};
-use plinth_types::ServiceRef;
+use plinth_types::{Key, KeyRange, SYSTEM_SHARD, ServiceRef};
 use serde::Serialize;
 use tokio::time::timeout;
 use utoipa_axum::routes;
 
 use crate::respond::served;
+use crate::routes::admission::Admitted;
 use crate::routes::codes::READ;
 use crate::state::HttpGateway;
 
@@ -179,7 +180,18 @@ async fn config(
 /// Returns the configuration as the storages hold it: a line with the key and value of each system row.
 #[utoipa::path(get, path = "/v1/config/stored", operation_id = "get_stored_config", tag = "cluster",
     responses((status = 200, content_type = "text/plain", body = String)))]
-async fn stored_config(State(gateway): State<HttpGateway>, _: NoBody) -> Result<String, Failure> {
+async fn stored_config(
+    State(gateway): State<HttpGateway>,
+    admitted: Admitted,
+    _: NoBody,
+) -> Result<String, Failure> {
+    // The rows contain the hashes of passwords. The audit log must name their reader, as it does
+    // for any other read of system keys.
+    let scoped = admitted.authenticate(&()).await?;
+    if scoped.principal().reads_system_keys() {
+        scoped.authorize_read(&KeyRange::of_prefix(&Key::from_static(SYSTEM_SHARD)))?;
+    }
+
     list_rows(&gateway.observer.readiness, gateway.engine.deadline()).await.map_err(failed)
 }
 
