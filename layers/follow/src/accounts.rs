@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -95,12 +96,17 @@ async fn download(
         return Ok(Default::default());
     }
 
-    let saved = etcd.snapshot(directory).await.map_err(unusable)?;
-    let accounts = holder.env.runtime.unblock(move || saved.and_then(accounts_of)).await;
-    accounts.map(imported_accounts).map_err(|error| {
+    let cannot_use = |error: io::Error| {
         let directory = directory.display();
         Error::Settings(format!("cannot use a snapshot of etcd in {directory}: {error}"))
-    })
+    };
+
+    // A gateway stores nothing else, so its directory may not exist yet.
+    let path = directory.to_owned();
+    holder.env.runtime.unblock(move || std::fs::create_dir_all(path)).await.map_err(cannot_use)?;
+    let saved = etcd.snapshot(directory).await.map_err(unusable)?;
+    let accounts = holder.env.runtime.unblock(move || saved.and_then(accounts_of)).await;
+    accounts.map(imported_accounts).map_err(cannot_use)
 }
 
 /// Installs the accounts, and notes the result in the job. Returns false if they are refused.
