@@ -75,7 +75,7 @@ async fn bad_requests_are_told_what_is_wrong() {
         (Method::GET, "/v1/keys?key_b64=!", none(), ErrorCode::InvalidRequest),
         (Method::GET, "/v1/keys?limit=0", none(), ErrorCode::InvalidRequest),
         (Method::GET, "/v1/keys?from=b&to=a", none(), ErrorCode::InvalidRequest),
-        (Method::GET, "/v1/keys?prefix=a&to=b", none(), ErrorCode::InvalidRequest),
+        (Method::GET, "/v1/keys?prefix=a&prefix=b", none(), ErrorCode::InvalidRequest),
         (Method::GET, "/v1/keys?cursor=x", none(), ErrorCode::InvalidRequest),
         (Method::GET, "/v1/keys?prefix=%ff", none(), ErrorCode::SystemKey),
         (Method::GET, "/v1/keys/%ff/watch", none(), ErrorCode::SystemKey),
