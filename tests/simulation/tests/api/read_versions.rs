@@ -19,6 +19,7 @@ const WRITES: u32 = 40;
 fn read_at_an_isolated_proxy(control: Option<&str>) -> Result<(), String> {
     let mut shape = Shape::default();
     (shape.parameters.commit_proxies, shape.parameters.peer_timeout_ms) = (1, 10_000);
+    shape.parameters.majority_commit = 1;
 
     simulate_on(&shape, 3, control, async |bed| {
         let clients = [bed.database(), bed.database()];
