@@ -40,7 +40,7 @@ mod uptime;
 mod verification;
 mod writer;
 
-pub use agent::{Agent, LAST_SEGMENT, Readers, refused};
+pub use agent::{Agent, Clients, LAST_SEGMENT, Readers, refused};
 pub use backup::{Backup, Original};
 pub use claim::{Claim, Config, Job, JobKind, Record, Update};
 pub use destinations::last_settings;

@@ -78,8 +78,8 @@ pub use catalog::{READERS, Timeline, list, timelines};
 pub use envelope::EncryptionKey;
 pub use error::Error;
 pub use jobs::{
-    Agent, FullHold, IMPORT_KEY, JobKind, JobRunner, LAST_SEGMENT, Limits, Order, OrderChange,
-    Readers, clear_import_undo, import_undo,
+    Agent, Clients, FullHold, IMPORT_KEY, JobKind, JobRunner, LAST_SEGMENT, Limits, Order,
+    OrderChange, Readers, clear_import_undo, import_undo,
 };
 pub use plan::{Among, At, decode_config, original_config, plan, plan_among, version_floor};
 pub use replay::{Replay, Step};

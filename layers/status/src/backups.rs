@@ -11,9 +11,9 @@ use plinth_api::config::{ConfigPatch, PATCH_CONFIG, ParameterChanges, PatchQuery
 use plinth_api::diagnosis::{Finding, FindingKind};
 use plinth_api::users::CHANGE_ACCOUNTS;
 use plinth_backup::{
-    Agent, Destinations, FullHold, JobRunner, Limits, Order, OrderChange, format_time,
+    Agent, Clients, Destinations, FullHold, JobRunner, Limits, Order, OrderChange, format_time,
 };
-use plinth_client::{Database, Topology};
+use plinth_client::Topology;
 use plinth_data::LongReads;
 use plinth_import::row::ImportRow;
 use plinth_service::{Condition, Context, KnownCoordinators};
@@ -27,11 +27,10 @@ pub(super) const BEHIND_MS: u64 = 60_000;
 /// A gap between two timelines is reported for this long.
 const GAP_REPORT_MS: u64 = 3_600_000;
 
-/// Starts the jobs of backups, which change the configuration through `coordinators`. `database`
-/// must be a client for restores.
+/// Starts the jobs of backups, which change the configuration through `coordinators`.
 pub fn start_backups(
     context: &Context,
-    database: &Database,
+    clients: Clients<'_>,
     coordinators: KnownCoordinators,
     destinations: Arc<dyn Destinations>,
     limits: Limits,
@@ -60,7 +59,7 @@ pub fn start_backups(
         .boxed()
     });
     let (agent, runner) =
-        Agent::start(context, database, destinations, limits, order, long_reads, guard_writer)?;
+        Agent::start(context, clients, destinations, limits, order, long_reads, guard_writer)?;
     let agent = Arc::new(agent);
 
     let help = "The age of the continuous backup's newest restorable point, or -1 if there is no such backup";

@@ -8,7 +8,7 @@ use plinth_access::activity::Recorder;
 use plinth_access::gatekeeper::Gatekeeper;
 use plinth_access::openness::Openness;
 use plinth_api::backup::BackupStopped;
-use plinth_backup::Agent;
+use plinth_backup::{Agent, Clients};
 use plinth_client::Database;
 use plinth_data::engine::Engine;
 use plinth_etcd_api::config::EtcdPort;
@@ -70,7 +70,7 @@ impl Gateway {
 
         let (backups, runner) = start_backups(
             &context,
-            &restorer,
+            Clients { restorer: &restorer, ordinary: &database },
             config.coordinators.clone(),
             Arc::clone(&config.destinations),
             config.backup,

@@ -36,6 +36,15 @@ use crate::{At, Destinations, Error, Verification};
 /// How long a stop waits for the last commits to be uploaded.
 pub const LAST_SEGMENT: Duration = Duration::from_secs(10);
 
+/// The gateway's two clients.
+#[derive(Clone, Copy)]
+pub struct Clients<'a> {
+    /// The [client for restores](Database::for_restore), through which jobs read and write.
+    pub restorer: &'a Database,
+    /// The client that serves users. It hears of every commit, so it shows whether a job may have been added.
+    pub ordinary: &'a Database,
+}
+
 /// A gateway's part in backups.
 pub struct Agent {
     env: Arc<Env>,
@@ -45,14 +54,13 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts taking part in jobs, for as long as the service lives. `database` must be
-    /// [one for restores](Database::for_restore).
+    /// Starts taking part in jobs, for as long as the service lives.
     ///
     /// # Errors
     /// The metrics are already registered.
     pub fn start(
         context: &Context,
-        database: &Database,
+        clients: Clients<'_>,
         destinations: Arc<dyn Destinations>,
         limits: Limits,
         order: OrderChange,
@@ -67,7 +75,7 @@ impl Agent {
         )?;
         let env = Arc::new(Env {
             runtime: context.runtime().clone(),
-            database: database.clone(),
+            database: clients.restorer.clone(),
             destinations,
             order,
             limits,
@@ -80,7 +88,8 @@ impl Agent {
             marks: Default::default(),
         });
         let ((sender, rows), wake) = (watch::channel(None), Arc::new(Notify::new()));
-        drop(scope.spawn("reading backup jobs", poll(Arc::clone(&env), sender, Arc::clone(&wake))));
+        let polling = poll(Arc::clone(&env), clients.ordinary.clone(), sender, Arc::clone(&wake));
+        drop(scope.spawn("reading backup jobs", polling));
         drop(scope.spawn("removing the rows of restores", sweep(Arc::clone(&env), rows.clone())));
         drop(scope.spawn("storing time marks", stored_marks::keep(Arc::clone(&env), rows.clone())));
 

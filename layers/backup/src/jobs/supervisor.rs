@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use plinth_api::backup::JobError;
-use plinth_client::ClientError;
+use plinth_client::{ClientError, Database};
 use plinth_telemetry::Counter;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
@@ -28,10 +28,15 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 type Work<J> =
     dyn for<'a> Fn(&'a Env, &'a Claim<'a, J>) -> BoxFuture<'a, Result<(), Error>> + Send + Sync;
 
-/// Publishes the rows every second, and whenever `wake` is notified.
-pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake: Arc<Notify>) {
+/// Publishes the rows every second, and whenever `wake` is notified. `ordinary` is the gateway's ordinary client.
+pub(super) async fn poll(
+    env: Arc<Env>,
+    ordinary: Database,
+    rows: watch::Sender<Option<Rows>>,
+    wake: Arc<Notify>,
+) {
     loop {
-        let version = env.database.last_seen_version();
+        let version = ordinary.last_seen_version();
         let mut has_jobs = true;
         match Rows::read(&env).await {
             Ok(read) => {
@@ -46,13 +51,13 @@ pub(super) async fn poll(env: Arc<Env>, rows: watch::Sender<Option<Rows>>, wake:
             Err(error) => tracing::debug!(%error, "cannot read the state of backups"),
         }
 
-        // A first job takes a commit, which the gateway's lease clock notices.
+        // A first job takes a commit, which the ordinary client's lease clock notices. The jobs' own client has none.
         let is_idle = || {
             let is_unused = env
                 .database
                 .topology()
                 .is_some_and(|it| it.backups().continuous.is_none() && it.fence().is_none());
-            !has_jobs && is_unused && env.database.last_seen_version() == version
+            !has_jobs && is_unused && ordinary.last_seen_version() == version
         };
         for _ in 0..IDLE_POLLS {
             if timeout(POLL, wake.notified()).await.is_ok() || !is_idle() {

@@ -240,3 +240,25 @@ fn a_clock_that_stays_far_ahead_expires_nothing_before_its_time() {
         assert!(planned(bed, &bucket, At::Version(versions[0])).await.is_err());
     });
 }
+
+/// Gateways without jobs look for one only every ten seconds, unless something has been committed.
+#[test]
+fn the_first_job_of_an_idle_cluster_is_taken_over_within_seconds() {
+    let mut shape = Shape { nodes: 4, ..Shape::default() };
+    shape.tuning.destinations = Arc::new(MemoryBucket::default());
+    let result = simulate_on(&shape, 2, None, async |bed| {
+        sleep(2 * SECOND).await;
+        let request = json!({"location": {"url": URL}, "no_encryption": true});
+        bed.service.at(3).send(&format!("POST /v1/backup/create {request}")).await.json();
+        bed.power_off(3).await;
+
+        let stopped = Instant::now();
+        let is_done = |status: &Value| status["create"]["state"] == "done";
+        let status = bed.service.until_json("GET /v1/backup", is_done).await;
+        let gateway = status["create"]["gateway"].as_str().expect("a gateway");
+        assert!(!gateway.ends_with("node-4"), "{status}");
+        assert!(stopped.elapsed() < 8 * SECOND, "done after {:?}", stopped.elapsed());
+        Ok(())
+    });
+    result.expect("a simulation");
+}
