@@ -15,6 +15,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use plinth_runtime::{Scope, Stream};
+use tokio::io::{copy, sink};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
@@ -129,24 +130,35 @@ impl<H: Handler> Protocols<H> {
             self.respond(&peer, &activity, request)
         });
         let io = TokioIo::new(socket.clone());
-        let mut connection = pin!(self.http.serve_connection_with_upgrades(io, service));
+        {
+            let mut connection = pin!(self.http.serve_connection_with_upgrades(io, service));
 
-        // The connection is polled first, so the other branches see what it has just read and written without a wake-up.
-        let first_request = poll_fn(|_| protocol.get().map_or(Poll::Pending, Poll::Ready));
-        tokio::select! {
-            biased;
-            result = socket.drive(connection.as_mut()) => return result,
-            () = activity.until_stalled(peer.address) => {
-                tracing::warn!(client = %peer.address, "closing the connection of a client that does not read its responses");
-                return Ok(());
+            // The connection is polled first, so the other branches see what it has just read and written without a wake-up.
+            let first_request = poll_fn(|_| protocol.get().map_or(Poll::Pending, Poll::Ready));
+            let has_ended = tokio::select! {
+                biased;
+                result = socket.drive(connection.as_mut()) => result.map(|()| true)?,
+                () = activity.until_stalled(peer.address) => {
+                    tracing::warn!(client = %peer.address, "closing the connection of a client that does not read its responses");
+                    return Ok(());
+                }
+                _ = first_request, if peer.is_excess => false,
+                () = connections.closing() => false,
+                () = self.until_idle(&activity, &protocol) => false,
+            };
+
+            if !has_ended {
+                connection.as_mut().graceful_shutdown();
+                timeout(IDLE_LIMIT, socket.drive(connection)).await??;
             }
-            _ = first_request, if peer.is_excess => {}
-            () = connections.closing() => {}
-            () = self.until_idle(&activity, &protocol) => {}
         }
 
-        connection.as_mut().graceful_shutdown();
-        timeout(IDLE_LIMIT, socket.drive(connection)).await?
+        // The last response may still be in the system's buffers, and an HTTP/2 client sends window updates while it reads.
+        // A closed socket would respond to them with a reset, which discards the rest. So the client closes first.
+        if protocol.get() == Some(&Version::HTTP_2) {
+            timeout(IDLE_LIMIT, copy(&mut socket.clone(), &mut sink())).await??;
+        }
+        Ok(())
     }
 
     /// Waits until a connection has been idle for one to two times [`IDLE_LIMIT`]. This includes the wait for the first

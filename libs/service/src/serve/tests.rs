@@ -15,7 +15,7 @@ use futures::{StreamExt as _, stream};
 use h2::client::{ResponseFuture, SendRequest};
 use http::{Method, Request, StatusCode};
 use plinth_runtime::{Scope, ScopeGuard};
-use tokio::io::{DuplexStream, duplex};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -175,6 +175,37 @@ async fn idle_and_silent_connections_are_closed() {
     read(send(&client, Method::GET, "/small").await, Duration::ZERO).await;
     assert_eq!(serving.await.unwrap(), Some(()));
     assert_eq!(began.elapsed(), 3 * IDLE_LIMIT);
+}
+
+/// A TCP socket that is closed too early responds to a late frame with a reset, which discards unsent responses.
+#[tokio::test(start_paused = true)]
+async fn a_finished_connection_takes_late_frames_until_its_client_closes() {
+    const SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    const GET_SMALL: &[u8] = b"\0\0\x0a\x01\x05\0\0\0\x01\x82\x86\x04\x06/small";
+    const GOAWAY: &[u8] = b"\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
+    const WINDOW_UPDATE: &[u8] = b"\0\0\x04\x08\0\0\0\0\0\0\0\0\x05";
+
+    for does_close in [true, false] {
+        let server = Server::new();
+        let (mut client, serving) = server.accept();
+        client.write_all(&[SETTINGS, GET_SMALL].concat()).await.unwrap();
+        let mut received = Vec::new();
+        while !received.windows(5).any(|bytes| bytes == b"hello") {
+            assert_ne!(client.read_buf(&mut received).await.unwrap(), 0);
+        }
+
+        client.write_all(GOAWAY).await.unwrap();
+        client.read_to_end(&mut received).await.unwrap();
+        let finished = Instant::now();
+        sleep(IDLE_LIMIT / 2).await;
+        client.write_all(WINDOW_UPDATE).await.expect("the server has closed its socket");
+
+        if does_close {
+            client.shutdown().await.unwrap();
+        }
+        assert_eq!(serving.await.unwrap(), Some(()));
+        assert_eq!(finished.elapsed(), if does_close { IDLE_LIMIT / 2 } else { IDLE_LIMIT });
+    }
 }
 
 #[tokio::test(start_paused = true)]
