@@ -87,16 +87,21 @@ fn add_commit_path(table: &mut Table) {
         json!({
             "epoch": 1, "read_version": "2", "reads": [range("a", "b")], "writes": [{"from": "d", "to": null}],
             "mutations": mutations(),
-            "stamps": [{"mutation": 3, "part": "key", "offset": 4}, {"mutation": 5, "part": "value", "offset": 6}],
+            "stamps": [
+                {"mutation": 3, "part": "key", "offset": 4},
+                {"mutation": 5, "part": "value", "offset": 6},
+                {"mutation": 7, "part": "text_key", "offset": 8},
+            ],
             "system": system, "begins": begins, "has_attempt": false,
         })
     });
     table.add(&commit_proxy::COMMIT, &commits, json!({"version": "1", "index": 2}));
     table.add(
         &commit_proxy::READ_VERSION,
-        &[json!({"epoch": 1, "count": 2})],
+        &[json!({"epoch": 1, "count": 2, "confirming_log": "0000000000000003"})],
         json!({"version": "1", "granted": 2, "last_change": "3"}),
     );
+    table.add(&commit_proxy::EMPTY_BATCH, &[json!({"epoch": 1})], json!({}));
     table.add(
         &sequencer::COMMIT_VERSION,
         &[json!({"epoch": 1, "proxy": "0000000000000002", "request": 3, "reserve": 4})],

@@ -8,7 +8,7 @@ use serde_json::Value;
 use utoipa::openapi::OpenApi;
 
 /// The types of [`LINK_LEVEL`], as a checksum over their schemas.
-const TYPES: (u32, u32) = (10, 1_788_132_824);
+const TYPES: (u32, u32) = (10, 3_118_595_726);
 
 /// Follows a schema to everything that it is made of.
 fn gather(document: &Value, schema: &Value, found: &mut BTreeSet<String>) {

@@ -29,6 +29,9 @@ const BREAKS: [&str; 4] = [
     "POST /v1/keys/{key}/atomic request.op=versionstamped_value",
 ];
 
+/// A parameter that the release's document listed by mistake. Its gateway refused it with 400.
+const NEVER_SERVED: &str = "GET /v1/keys/{key}/watch ?at";
+
 #[derive(Deserialize)]
 struct Release {
     operations: BTreeMap<String, String>,
@@ -131,5 +134,7 @@ fn a_gateway_offers_all_that_release_0_5_0_offered() {
             assert!(!is_required || promised.contains(&word), "{name} now needs {word}");
         }
     }
-    assert_eq!(gone, BTreeSet::from(BREAKS.map(str::to_owned)));
+    let expected: BTreeSet<String> =
+        BREAKS.into_iter().chain([NEVER_SERVED]).map(str::to_owned).collect();
+    assert_eq!(gone, expected);
 }
