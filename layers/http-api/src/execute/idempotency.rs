@@ -123,6 +123,13 @@ fn replay(
     }))
 }
 
+/// Returns true if the cluster is read-only, and no client of an earlier epoch can still commit. A lookup that
+/// begins now finds every attempt that has taken effect, and the attempts in flight are refused.
+pub(super) async fn is_frozen(scoped: &Scoped<'_>) -> bool {
+    let Ok(topology) = Box::pin(scoped.topology()).await else { return false };
+    topology.backups().read_only.is_some_and(|switch| topology.epoch() > switch.last_epoch)
+}
+
 /// Maps a failure that occurs before the idempotency key is looked up. A temporary one does not rule out that an
 /// earlier attempt has committed.
 pub(super) fn before_lookup(key: Option<&IdempotencyKey>) -> impl Fn(Failure) -> Failure {

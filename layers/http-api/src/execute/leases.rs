@@ -17,7 +17,7 @@ use plinth_service::Failure;
 use plinth_system_config::Permission;
 use plinth_types::Key;
 
-use super::idempotency::look_up;
+use super::idempotency::{is_frozen, look_up};
 use crate::request::{IdempotencyKey, outcome_unknown};
 
 pub(crate) async fn grant_lease(
@@ -27,6 +27,7 @@ pub(crate) async fn grant_lease(
     client: Option<SocketAddr>,
 ) -> Result<LeaseAnswer, Failure> {
     let lease = key.map_or_else(|| new_lease(scoped), |key| claim(scoped, key.lease()));
+    let was_frozen = key.is_some() && is_frozen(scoped).await;
     let granted = grant_unless(scoped, lease, ttl, client, |transaction| async move {
         let Some(key) = key else { return Ok(None) };
         let lookup = look_up(scoped, &transaction, key).await?;
@@ -40,6 +41,8 @@ pub(crate) async fn grant_lease(
         Ok(Grant::Made(version) | Grant::Prevented(version)) => {
             Ok(LeaseAnswer { lease, ttl, version })
         }
+        // Only a commit is refused as read-only, so the lookup has found no earlier grant.
+        Err(failure) if was_frozen && failure.0.is_read_only() => Err(failure),
         // A quota refuses only after the lookup, and a caller must learn that it is full.
         Err(failure) if key.is_some() && failure.0.code != ErrorCode::LimitExceeded => {
             Err(outcome_unknown(failure))

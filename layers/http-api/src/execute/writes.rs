@@ -18,7 +18,7 @@ use plinth_system_config::Feature;
 use plinth_types::{LARGE_VALUE_LIMIT, Version};
 use tokio::sync::Mutex;
 
-use super::idempotency::{Lookup, before_lookup, look_up};
+use super::idempotency::{Lookup, before_lookup, is_frozen, look_up};
 use super::leases::check_leases;
 use super::operations::{change, check, check_effects, read};
 use super::results;
@@ -105,6 +105,7 @@ async fn commit_plan<'s>(
     let is_looked_up = &AtomicBool::new(false);
     let records_reads = &AtomicBool::new(key.is_some() && scoped.may_record_reads());
     let first_read = if key.is_some() { FirstRead::Latest } else { plan.first_read() };
+    let was_frozen = key.is_some() && is_frozen(scoped).await;
 
     // Steps that a blind write skips are boxed, because every request moves this future several times.
     let attempt = |transaction: Transaction<'s>| async move {
@@ -168,8 +169,9 @@ async fn commit_plan<'s>(
             committed => break committed,
         }
     };
-    let Committed { value: (mut answer, lease), versionstamp } = committed
-        .map_err(|failure| explain(failure, key.is_some(), is_looked_up.load(Ordering::Relaxed)))?;
+    let is_looked_up = is_looked_up.load(Ordering::Relaxed);
+    let Committed { value: (mut answer, lease), versionstamp } =
+        committed.map_err(|failure| explain(failure, key.is_some(), is_looked_up, was_frozen))?;
 
     if plan.grants() > 0 {
         scoped.expiry().granted();
@@ -182,8 +184,8 @@ async fn commit_plan<'s>(
 }
 
 /// Returns the error for a plan that has failed, with or without an idempotency key.
-fn explain(failure: Failure, has_key: bool, is_looked_up: bool) -> Failure {
-    if has_key && !is_settled(is_looked_up, &failure) {
+fn explain(failure: Failure, has_key: bool, is_looked_up: bool, was_frozen: bool) -> Failure {
+    if has_key && !is_settled(is_looked_up, was_frozen, &failure) {
         return outcome_unknown(failure);
     }
     // The request contains the whole transaction, so resending it begins again.
@@ -235,8 +237,8 @@ pub(super) async fn check_and_read(
 
 /// Returns true if a failure proves that no attempt with the idempotency key commits. The lookup rules out finished
 /// attempts, but one that is still in flight may yet commit, unless it must fail in the same way.
-fn is_settled(is_looked_up: bool, Failure(problem): &Failure) -> bool {
-    is_looked_up && !spares_other_attempts(problem)
+fn is_settled(is_looked_up: bool, was_frozen: bool, Failure(problem): &Failure) -> bool {
+    is_looked_up && (!spares_other_attempts(problem) || (was_frozen && problem.is_read_only()))
 }
 
 /// Checks that the caller may read and write every range that a plan does, and that the plan means what its sender expects.
@@ -270,16 +272,17 @@ mod tests {
     #[test]
     fn a_read_of_damaged_data_leaves_an_earlier_attempt_unknown() {
         let damaged = || Failure::new(ErrorCode::Damaged, "").with("shard", 1);
-        assert_eq!(explain(damaged(), true, true).0.code, ErrorCode::CommitUnknownResult);
-        assert_eq!(explain(damaged(), false, true).0.code, ErrorCode::Damaged);
+        assert_eq!(explain(damaged(), true, true, false).0.code, ErrorCode::CommitUnknownResult);
+        assert_eq!(explain(damaged(), false, true, false).0.code, ErrorCode::Damaged);
 
         let bad_record = Failure::new(ErrorCode::Damaged, "");
-        assert_eq!(explain(bad_record, true, false).0.code, ErrorCode::Damaged);
+        assert_eq!(explain(bad_record, true, false, false).0.code, ErrorCode::Damaged);
     }
 
     #[test]
     fn only_what_no_other_attempt_can_change_settles_a_name() {
-        let is_settled = |is_looked_up, code| is_settled(is_looked_up, &Failure::new(code, ""));
+        let is_settled =
+            |is_looked_up, code| is_settled(is_looked_up, false, &Failure::new(code, ""));
         assert!(is_settled(true, ErrorCode::PreconditionFailed));
         assert!(!is_settled(false, ErrorCode::PreconditionFailed));
         for code in [ErrorCode::Conflict, ErrorCode::NotReady, ErrorCode::TransactionTooOld] {

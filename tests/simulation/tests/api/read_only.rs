@@ -109,3 +109,18 @@ fn leases_stand_still_and_the_switch_outlasts_a_restart() -> Result<(), String> 
         Ok(())
     })
 }
+
+#[test]
+fn a_request_with_an_idempotency_key_gets_its_true_outcome() -> Result<(), String> {
+    simulate(1, None, async |bed| {
+        let (client, put) = (&bed.anonymous, "PUT /v1/keys/k v");
+        let committed = client.with("idempotency-key", "early").until(200, put).await.json();
+        bed.service.until(200, "PUT /v1/read_only").await;
+
+        for request in [put, r#"POST /v1/leases {"ttl":"10s"}"#] {
+            client.with("idempotency-key", "late").until_json(request, is_refused).await;
+        }
+        assert_eq!(client.with("idempotency-key", "early").until(200, put).await.json(), committed);
+        Ok(())
+    })
+}
