@@ -1,5 +1,6 @@
 //! Errors that this layer and the higher ones return.
 
+use plinth_api::follow::{FOLLOWING, IMPORT_FACT};
 use plinth_api::{ErrorCode, Problem};
 use plinth_client::ClientError;
 use plinth_service::Failure;
@@ -26,4 +27,12 @@ pub const IMPORT_REMEDY: &str = "if `plinth import` is no longer running, run it
 /// Returns the refusal of a cluster that has the fence of an import.
 pub fn unfinished_import() -> Failure {
     Failure::new(ErrorCode::NotReady, format!("{UNFINISHED_IMPORT}; {IMPORT_REMEDY}"))
+        .with(IMPORT_FACT, "unfinished")
+}
+
+/// Returns the refusal of a cluster whose import follows a running etcd.
+pub fn follows_etcd() -> Failure {
+    let detail = "the cluster follows etcd; it serves only etcd's API, once `plinth follow` shows that it forwards, \
+        and everything else after `plinth promote`";
+    Failure::new(ErrorCode::NotReady, detail).with(IMPORT_FACT, FOLLOWING)
 }

@@ -527,6 +527,9 @@ fn fence(topology: &Topology) -> Result<Fence, Failure> {
             let detail = "the cluster is being restored from a backup; see `plinth backup status`";
             Err(Failure::new(ErrorCode::NotReady, detail))
         }
+        backup::Fence::Import(_) if topology.backups().following().is_some() => {
+            Ok(Fence::Following)
+        }
         backup::Fence::Import(_) if fence.is_whole() => Ok(Fence::Importing),
         backup::Fence::Restore(_) | backup::Fence::Import(_) => {
             Ok(Fence::Restoring(Box::new(fence.keys())))

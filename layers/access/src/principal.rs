@@ -9,7 +9,7 @@ use plinth_service::{Failure, KnownUser};
 use plinth_system_config::{AccountChange, Permission, Rights, User};
 use plinth_types::{KeyRange, UserName};
 
-use super::errors::{system_key, unfinished_import};
+use super::errors::{follows_etcd, system_key, unfinished_import};
 use super::owner::Owner;
 use super::quota::Quota;
 use super::tenant::Tenant;
@@ -37,6 +37,8 @@ pub(super) enum Fence {
     Restoring(Box<KeyRange>),
     /// All users' keys and all leases, because an import of etcd has not finished.
     Importing,
+    /// The same, because the import follows a running etcd.
+    Following,
     /// All keys, because the gateway does not know yet whether a restore is in progress.
     Unknown,
 }
@@ -178,7 +180,9 @@ impl Principal {
                 let detail = "some of these keys are being restored from a backup (see `plinth backup status`), or imported";
                 Err(Failure::new(ErrorCode::NotReady, detail))
             }
-            (_, Fence::Importing) if !range.from.is_system() => Err(unfinished_import()),
+            (_, Fence::Importing | Fence::Following) if !range.from.is_system() => {
+                self.check_no_import()
+            }
             (_, Fence::Unknown) => Err(Failure::new(
                 ErrorCode::NotReady,
                 "this gateway has not reached the cluster yet",
@@ -214,7 +218,11 @@ impl Principal {
 
     /// Fails while an import has not finished.
     pub fn check_no_import(&self) -> Result<(), Failure> {
-        if matches!(self.fence, Fence::Importing) { Err(unfinished_import()) } else { Ok(()) }
+        match self.fence {
+            Fence::Importing => Err(unfinished_import()),
+            Fence::Following => Err(follows_etcd()),
+            Fence::None | Fence::Restoring(_) | Fence::Unknown => Ok(()),
+        }
     }
 
     /// Returns the caller as it is for the keys of a followed etcd, which the import's fence does not cover.
@@ -226,7 +234,9 @@ impl Principal {
     pub fn may_import(&self) -> Result<(), Failure> {
         let keys = KeyRange::user_keys();
         match self.fence {
-            Fence::Importing => self.clone().behind(Fence::None).may(Permission::Write, &keys),
+            Fence::Importing | Fence::Following => {
+                self.clone().behind(Fence::None).may(Permission::Write, &keys)
+            }
             _ => self.may(Permission::Write, &keys),
         }
     }

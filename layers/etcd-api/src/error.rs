@@ -4,6 +4,7 @@ use http::StatusCode;
 use plinth_access::activity::RequestError;
 use plinth_access::errors::failed;
 use plinth_api::ErrorCode;
+use plinth_api::follow::IMPORT_FACT;
 use plinth_data::ClientError;
 use plinth_data::admission::Refusal;
 use plinth_data::errors::BodyError;
@@ -26,12 +27,19 @@ impl Error {
     }
 
     /// Turns "no leader" into a timeout, for a gateway that reaches the cluster. A request also counts as not served if
-    /// conflicts, queues or throttling have used up its time.
+    /// conflicts, queues or throttling have used up its time. The fence of an import is named, because it can last.
     pub(crate) fn with_leader(self) -> Error {
-        if self.status == Status::NO_LEADER && self.cause.is_some() {
-            return Error { status: Status::TIMEOUT, ..self };
-        }
-        self
+        let status = match &self.cause {
+            Some(Failure(problem)) if self.status == Status::NO_LEADER => {
+                if problem.facts.contains_key(IMPORT_FACT) {
+                    Status::new(Code::Unavailable, format!("plinth: {}", problem.detail))
+                } else {
+                    Status::TIMEOUT
+                }
+            }
+            _ => return self,
+        };
+        Error { status, ..self }
     }
 
     pub(crate) fn status(&self) -> &Status {

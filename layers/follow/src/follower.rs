@@ -381,6 +381,10 @@ impl Follower {
             (None, _) => {}
         }
         self.backups.order(BackupChange::ForgetEtcd(switch.id)).await?;
+
+        // The caller's next request should not be told that the cluster still follows.
+        let _ =
+            timeout(WITHIN, self.env.await_config(|config| config.backups.etcd.is_none())).await;
         disarmed
     }
 }

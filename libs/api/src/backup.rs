@@ -255,6 +255,7 @@ pub fn refused(error: &BackupError) -> Problem {
         BackupError::Invalid(_) => ErrorCode::InvalidRequest,
         BackupError::Restoring(_)
         | BackupError::Importing
+        | BackupError::Following
         | BackupError::Standby
         | BackupError::ReadOnly
         | BackupError::Unsupported(_)

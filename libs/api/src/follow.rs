@@ -4,7 +4,21 @@ use plinth_system_config::backup::EtcdSource;
 use plinth_types::Version;
 use serde::{Deserialize, Serialize};
 
+use crate::Problem;
 use crate::backup::JobError;
+
+/// The fact that marks a refusal by the fence of an import. Its value is [`FOLLOWING`] or `unfinished`.
+pub const IMPORT_FACT: &str = "import";
+/// The value of [`IMPORT_FACT`] while the cluster follows an etcd.
+pub const FOLLOWING: &str = "following";
+
+impl Problem {
+    /// Returns true if the cluster has refused a request because it follows an etcd.
+    #[must_use]
+    pub fn is_from_follower(&self) -> bool {
+        self.facts.get(IMPORT_FACT).is_some_and(|state| state == FOLLOWING)
+    }
+}
 
 /// A switch needs this long without a direct write to etcd, in milliseconds.
 pub const QUIET_MS: u64 = 10_000;

@@ -35,18 +35,19 @@ pub(crate) fn outcome_unknown(Failure(problem): Failure) -> Failure {
         | ErrorCode::Unauthenticated
         | ErrorCode::Forbidden => Failure(problem),
         ErrorCode::Damaged if !spares_other_attempts(&problem) => Failure(problem),
+        // The caller must learn that it has to wait for an operator, or ask the primary.
+        _ if problem.is_from_standby() || problem.is_read_only() || problem.is_from_follower() => {
+            let detail = format!("{}; this attempt has changed nothing", problem.detail);
+            let mut failure = Failure::new(ErrorCode::CommitUnknownResult, detail);
+            failure.0.facts = problem.facts;
+            failure
+        }
         _ => {
             let detail = format!(
                 "the outcome of the commit is not known yet ({}); only a request with the same idempotency key is safe to repeat",
                 problem.detail
             );
-            let mut failure = Failure::new(ErrorCode::CommitUnknownResult, detail);
-
-            // The caller must learn that only the primary can tell, or that an operator has stopped all writes.
-            if problem.is_from_standby() || problem.is_read_only() {
-                failure.0.facts = problem.facts;
-            }
-            failure
+            Failure::new(ErrorCode::CommitUnknownResult, detail)
         }
     }
 }

@@ -271,9 +271,10 @@ fn mark_import(backups: &mut Backups, import: &Import, completed: Version) {
 
 impl Fence {
     /// Returns the refusal of a change that conflicts with this fence.
-    fn refusal(&self) -> BackupError {
+    fn refusal(&self, backups: &Backups) -> BackupError {
         match self {
             Fence::Restore(restore) => BackupError::Restoring(restore.location.url.clone()),
+            Fence::Import(_) if backups.following().is_some() => BackupError::Following,
             Fence::Import(_) => BackupError::Importing,
             Fence::Standby { .. } => BackupError::Standby,
         }
@@ -287,7 +288,7 @@ impl Backups {
     /// The cluster is a standby, or is being restored or imported as a whole.
     pub fn check_no_whole_fence(&self) -> Result<(), BackupError> {
         match &self.fence {
-            Some(fence) if fence.is_whole() => Err(fence.refusal()),
+            Some(fence) if fence.is_whole() => Err(fence.refusal(self)),
             _ => Ok(()),
         }
     }
@@ -313,7 +314,7 @@ fn raise(backups: &mut Backups, fence: Fence) -> Result<(), BackupError> {
     if let Some(other) = &backups.fence
         && other.id() != fence.id()
     {
-        return Err(other.refusal());
+        return Err(other.refusal(backups));
     }
     backups.fence = Some(fence);
     Ok(())
@@ -323,7 +324,7 @@ fn raise(backups: &mut Backups, fence: Fence) -> Result<(), BackupError> {
 fn refuse_writes(config: &mut SystemConfig<ServiceRef>, since_ms: u64) -> Result<(), BackupError> {
     config.require(Feature::ReadOnly)?;
     if let Some(fence) = &config.backups.fence {
-        return Err(fence.refusal());
+        return Err(fence.refusal(&config.backups));
     }
     config.backups.read_only.get_or_insert(ReadOnly { since_ms, last_epoch: config.epoch });
     Ok(())

@@ -14,6 +14,11 @@ pub enum BackupError {
     /// An import of etcd is running, or was interrupted.
     #[error("an import has not finished; see `plinth status`")]
     Importing,
+    /// The cluster's keys are a copy of a running etcd's.
+    #[error(
+        "the cluster follows etcd; see `plinth follow`, and first switch to the cluster with `plinth promote`"
+    )]
+    Following,
     /// The change is for a primary.
     #[error("this cluster is a standby; make the change at its primary")]
     Standby,

@@ -168,9 +168,15 @@ fn the_switch_is_refused_while_something_would_be_left_behind() -> Outcome {
     })?;
     cli.fails(&["promote"], "clients still write to etcd directly")?;
 
+    for command in [&["get", "key"][..], &["put", "key", "v"], &["read-only", "on"]] {
+        let message = cli.fails(command, "the cluster follows etcd")?;
+        assert!(!message.contains("may have been applied"), "{message}");
+    }
+
     // A cluster that has stopped following must not pass for an empty etcd.
     cli.run(&["follow", "--stop"])?;
     cli.fails(&["get", "straggler"], "import")?;
+    forwarded.fails(&["put", "key", "v"], "plinth import --abandon")?;
     direct.run(&["put", "straggler", "w"])?;
 
     cli.run(&["follow", "--from-etcd", &etcd.url])?;

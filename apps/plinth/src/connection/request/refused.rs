@@ -3,6 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use plinth_api::follow::{FOLLOWING, IMPORT_FACT};
 use plinth_api::{ErrorCode, Problem};
 use reqwest::StatusCode;
 use serde::Deserialize as _;
@@ -132,7 +133,7 @@ impl Refused {
 
     /// Returns true if the cluster refuses the request until an operator changes its role.
     pub(crate) fn awaits_operator(&self) -> bool {
-        self.is_from_standby() || self.is_read_only()
+        self.is_from_standby() || self.is_read_only() || self.fact(IMPORT_FACT) == Some(FOLLOWING)
     }
 
     /// Whether it is because something has changed meanwhile.
@@ -166,7 +167,7 @@ impl Refused {
     /// Whether it may be otherwise in a moment: nobody answers, or the cluster says so.
     ///
     /// A standby says so for the sake of clients behind a load balancer, but it stays a standby until an operator acts.
-    /// The same holds for a read-only cluster.
+    /// The same holds for a read-only cluster, and for one that follows etcd.
     pub(crate) fn may_pass(&self) -> bool {
         self.silence.is_some() || self.is_retryable() && !self.awaits_operator()
     }
@@ -174,7 +175,7 @@ impl Refused {
     /// Whether nobody knows if it took effect.
     pub(crate) fn is_unknown(&self) -> bool {
         match &self.answer {
-            // A standby or a read-only cluster applies nothing. It only cannot speak for earlier attempts, which the command knows itself.
+            // A standby, a follower or a read-only cluster applies nothing. It only cannot speak for earlier attempts, which the command knows itself.
             Some((_, problem)) if self.silence.is_none() => {
                 problem.get("outcome").is_some_and(|outcome| outcome == "unknown")
                     && !self.awaits_operator()
