@@ -31,6 +31,8 @@ use crate::translate::imported_accounts;
 
 /// etcd serves each poll through its log.
 const POLL: Duration = Duration::from_secs(2);
+/// The longest pause after failed downloads.
+const LONGEST_PAUSE: Duration = Duration::from_mins(2);
 /// The most warnings that the job's row keeps.
 const WARNINGS: usize = 10;
 
@@ -63,10 +65,11 @@ pub(crate) async fn follow(
             is_current = holder.claim.job().await.accounts == Some(stamp);
             if !is_current {
                 // A change that is refused here is tried again without another download.
+                sleep(pause_after(holder.claim.job().await.failed_downloads)).await;
                 let began = Instant::now();
                 let (accounts, warnings) = match downloaded.take() {
                     Some((known, found)) if known == stamp => found,
-                    _ => download(holder, directory).await?,
+                    _ => counted_download(holder, directory).await?,
                 };
                 pause = pause.max(began.elapsed());
                 is_current = adopt(holder, gatekeeper, &accounts, &warnings, stamp).await?;
@@ -80,6 +83,31 @@ pub(crate) async fn follow(
         }
         sleep(pause).await;
     }
+}
+
+/// Returns the pause before a download, after so many have failed in a row.
+fn pause_after(failures: u32) -> Duration {
+    match failures.checked_sub(1) {
+        Some(doublings) => POLL.saturating_mul(2u32.saturating_pow(doublings)).min(LONGEST_PAUSE),
+        None => Duration::ZERO,
+    }
+}
+
+/// Downloads, and counts a failure in the job's row, so that the pause binds the job's next holder too.
+async fn counted_download(
+    holder: &Holder<'_>,
+    directory: &Path,
+) -> Result<(ImportedAccounts, Vec<String>), Error> {
+    let result = download(holder, directory).await;
+
+    // The restarted job clears its error, so an obstacle shows the cause during the pause.
+    let obstacle = result.as_ref().err().map(|error| format!("cannot copy etcd's users: {error}"));
+    let saved = holder.claim.save(|job| {
+        job.failed_downloads = if obstacle.is_some() { job.failed_downloads + 1 } else { 0 };
+        job.account_obstacle = obstacle;
+    });
+    saved.await?;
+    result
 }
 
 /// Returns etcd's users and roles, and a warning for each that is left out.
@@ -223,4 +251,15 @@ fn removals(copied: CopiedNames, wanted: &ImportedAccounts, config: &Config) -> 
         }
     }
     changes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_doubles_with_each_failed_download_up_to_a_limit() {
+        let seconds = [0, 1, 2, 6, 7, u32::MAX].map(|failures| pause_after(failures).as_secs());
+        assert_eq!(seconds, [0, 2, 4, 64, 120, 120]);
+    }
 }

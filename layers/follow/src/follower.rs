@@ -297,7 +297,7 @@ impl Follower {
             };
 
             if !request.cancel {
-                self.check_request(&following, request.force).await?;
+                self.check_request(&following, &request).await?;
             }
             if request.dry_run {
                 return Ok(());
@@ -312,12 +312,21 @@ impl Follower {
     }
 
     /// Makes the checks that need no job. The job repeats them with newer facts.
-    async fn check_request(&self, following: &Following, is_forced: bool) -> Result<(), Error> {
+    async fn check_request(
+        &self,
+        following: &Following,
+        request: &SwitchRequest,
+    ) -> Result<(), Error> {
         let record = state::job_record(&Rows::read(&self.env).await?, &following.id);
         if let Some(error) = record.error {
             return Err(refusal(&format!("the copy is not current: {}", error.message)));
         }
-        match record.job.refusal(is_forced, self.env.runtime.unix_ms()) {
+
+        let mut why = record.job.refusal(request.force, self.env.runtime.unix_ms());
+        if request.dry_run && !request.force {
+            why = why.or(record.job.renewal_obstacle);
+        }
+        match why {
             Some(why) => Err(Error::Refused(why)),
             None => Ok(()),
         }

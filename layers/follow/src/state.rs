@@ -169,6 +169,10 @@ pub(crate) struct FollowJob {
     pub(crate) key_obstacles: Vec<String>,
     pub(crate) lease_obstacle: Option<String>,
     pub(crate) account_obstacle: Option<String>,
+    /// The downloads of etcd's users that have failed in a row.
+    pub(crate) failed_downloads: u32,
+    /// The last result of the check for direct renewals. Only a dry run uses it: a switch measures anew.
+    pub(crate) renewal_obstacle: Option<String>,
     pub(crate) warnings: Vec<String>,
     /// The last measurement of the lag, and its Unix time, in milliseconds.
     pub(crate) lag_ms: u64,

@@ -33,6 +33,10 @@ use crate::{accounts, keys};
 const POLL: Duration = Duration::from_millis(200);
 /// The shortest pause between two copies of the leases.
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest pause between two checks for direct renewals. Each asks etcd about every lease, so
+/// the pause is also at least `RENEWAL_PACE` times as long as the check.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
+const RENEWAL_PACE: u32 = 4;
 /// How long the keys and users may take to catch up before the pause, and the keys during it.
 const CATCH_UP: Duration = Duration::from_secs(10);
 const LAST_CHANGES: Duration = Duration::from_secs(3);
@@ -43,6 +47,7 @@ const LAST_CHANGES: Duration = Duration::from_secs(3);
 pub(crate) async fn run(holder: &Holder<'_>) -> Result<(), Error> {
     let (mut leases, mut next_copy) = (Leases::read(holder).await?, Instant::now());
     let mut may_have_fenced = true;
+    let mut next_renewal_check = Instant::now();
     loop {
         let switch = Switch::read(holder.env, &holder.following.id).await?;
         let result = match switch.stage {
@@ -59,8 +64,16 @@ pub(crate) async fn run(holder: &Holder<'_>) -> Result<(), Error> {
                     if std::mem::take(&mut may_have_fenced) && switch.attempt > 0 {
                         disarm(holder.etcd, &switch.alarm_members()).await?;
                     }
-                    leases.copy(holder, false).await?;
+                    let checks_renewals = next_renewal_check <= began;
+                    leases.copy(holder, checks_renewals).await?;
                     next_copy = Instant::now() + LEASE_INTERVAL.max(began.elapsed());
+
+                    if checks_renewals {
+                        let obstacle = find_direct_renewal(holder).await?;
+                        holder.claim.edit(|job| job.renewal_obstacle = obstacle).await;
+                        let pause = RENEWAL_INTERVAL.max(RENEWAL_PACE * began.elapsed());
+                        next_renewal_check = Instant::now() + pause;
+                    }
                 }
                 sleep(POLL).await;
                 continue;
@@ -116,8 +129,10 @@ async fn prepare(holder: &Holder<'_>, switch: &Switch, leases: &mut Leases) -> R
     {
         sleep(POLL).await;
     }
-    if !switch.is_forced {
-        check_renewals(holder).await?;
+    if !switch.is_forced
+        && let Some(why) = find_direct_renewal(holder).await?
+    {
+        return Err(Error::Refused(why));
     }
 
     let deadline = Instant::now() + CATCH_UP;
@@ -130,8 +145,8 @@ async fn prepare(holder: &Holder<'_>, switch: &Switch, leases: &mut Leases) -> R
     step(holder, switch, Event::Close, None).await
 }
 
-/// Refuses the switch if a measured renewal is not in the gateways' reports, which may be on their way.
-async fn check_renewals(holder: &Holder<'_>) -> Result<(), Error> {
+/// Returns the reason to refuse a switch if a measured renewal is not in the gateways' reports, which may be on their way.
+async fn find_direct_renewal(holder: &Holder<'_>) -> Result<Option<String>, Error> {
     let deadline = Instant::now() + REPORT_TIME;
     let is_unexplained = |id: i64| holder.renewers.lock().unexplained().contains(&id);
     let suspects = holder.renewers.lock().unexplained();
@@ -146,14 +161,14 @@ async fn check_renewals(holder: &Holder<'_>) -> Result<(), Error> {
 
         if is_unexplained(id) {
             let seconds = (lease.ttl - lease.granted_ttl / 2).max(0) + 2;
-            return Err(Error::Refused(format!(
+            return Ok(Some(format!(
                 "clients may still renew leases at etcd directly, such as {id:016x}, and would keep locks that this \
                  cluster gives to others; see its keys with `etcdctl lease timetolive --keys`, and try again once its \
                  client has renewed it through this cluster, or in {seconds} s if it has no client, or add --force"
             )));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Fences etcd, and opens the cluster with its last state. Returns false if that must be repeated.

@@ -198,7 +198,9 @@ fn the_switch_is_refused_while_a_holder_renews_its_lease_at_etcd() -> Outcome {
     direct.run(&renewal)?;
 
     cli.run(&["follow", "--from-etcd", &etcd.url])?;
-    cli.fails(&["promote"], &format!("at etcd directly, such as {lease}"))?;
+    let refusal = format!("at etcd directly, such as {lease}");
+    eventually("a dry run names it", || cli.fails(&["promote", "--dry-run"], &refusal))?;
+    cli.fails(&["promote"], &refusal)?;
 
     let forwarded = etcdctl(&plinth.url())?;
     eventually("the renewal is forwarded", || forwarded.run(&renewal))?;
@@ -312,7 +314,7 @@ fn following_and_the_switch_outlast_the_loss_of_etcds_leader() -> Outcome {
     etcd.kill(&first_leader)?;
     eventually("another member leads", || leader(&others))?;
     eventually("a write reaches it", || gateway.run(&["put", "key/after", "2"]))?;
-    eventually("the job continues", || plinth.cli.run(&["promote", "--dry-run"]))?;
+    eventually("the job continues", || plinth.cli.run(&["promote", "--dry-run", "--force"]))?;
     source.run(&["compare"])?;
 
     // The job has started again, and knows the lease's holder only by its next renewal.
