@@ -137,6 +137,12 @@ fn a_watch_of_all_keys_has_the_empty_prefix() {
 }
 
 #[test]
+fn a_node_without_flags_is_told_of_join() {
+    let Err(error) = Cli::try_parse_from(["plinth", "node"]) else { panic!("it parses") };
+    assert!(error.to_string().contains("plinth node --join <HOSTS>"), "{error}");
+}
+
+#[test]
 fn only_join_replaces_the_name_and_the_cluster_file() {
     let parses = |flags: &str| Cli::try_parse_from(format!("plinth {flags}").split(' ')).is_ok();
     assert!(parses("node --join a,b --set logs=5") && parses("node --node a --cluster-file f"));

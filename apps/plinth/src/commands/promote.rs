@@ -31,7 +31,8 @@ pub struct PromoteArgs {
     /// Which standby to promote, and how to print
     #[command(flatten)]
     pub ask: AskArgs,
-    /// Do not wait for the primary, and lose the commits that it has not uploaded
+    /// Do not wait for the primary, and lose the commits that it has not uploaded. At a follower of etcd, switch although
+    /// clients still use etcd directly
     #[arg(long)]
     pub force: bool,
     /// End a planned switch that the primary has not accepted yet

@@ -59,7 +59,10 @@ fn describe_actual(refused: &Refused, checks: &[Checking]) -> Option<String> {
     }
 
     let label = if mod_version.is_some() { "mod_version " } else { "" };
-    Some(format!("key {key} has {label}{}", refused.fact("actual")?))
+    Some(match refused.fact("actual")? {
+        "null" => format!("key {key} does not exist"),
+        actual => format!("key {key} has {label}{actual}"),
+    })
 }
 
 #[cfg(test)]
@@ -83,6 +86,7 @@ mod tests {
                 Some("key k has a value of 200000 bytes"),
             ),
             (json!({"check": "1", "actual": "9"}), Some("key k has mod_version 9")),
+            (json!({"check": "0", "actual": "null"}), Some("key k does not exist")),
             (json!({"check": "2", "actual": "9"}), None),
         ] {
             let body = json!({"facts": facts});

@@ -179,7 +179,12 @@ pub(super) async fn check(
 /// The error contains the key's value, or only its length if it is large: errors are outside the response budget.
 fn check_failed(index: usize, key: &Key, expected: &Expected, row: Option<&Row>) -> Failure {
     let failure = |shown: &str| {
-        Failure::new(ErrorCode::CheckFailed, format!("checks[{index}]: key {key} has {shown}"))
+        let state = if row.is_some() || matches!(expected, Expected::Changed(..)) {
+            format!("has {shown}")
+        } else {
+            "does not exist".to_owned()
+        };
+        Failure::new(ErrorCode::CheckFailed, format!("checks[{index}]: key {key} {state}"))
             .with("check", index)
             .with("key", serde_json::to_string(key).unwrap_or_default())
     };

@@ -85,6 +85,11 @@ pub(super) fn import_snapshot(args: &ImportArgs, file: InputFile) -> Result<(), 
     Ok(import(args, &prefix, &mut source.map_err(|error| with_advice(error, NOTHING_IMPORTED))?)?)
 }
 
+/// Users stay, because removing them could open the cluster or lock out its administrator.
+const ABANDONED: &str = "the import is abandoned: its keys and leases are deleted, and the cluster serves requests again\n\
+    hint: users and roles that came from etcd remain, and may have closed the cluster; see `plinth users`, remove them \
+    with `plinth users remove`, and open the cluster with `plinth users disable`";
+
 /// Gives up an unfinished import.
 pub(super) fn abandon(args: &ImportArgs) -> Result<(), Refused> {
     if !args.keep_keys {
@@ -100,9 +105,7 @@ pub(super) fn abandon(args: &ImportArgs) -> Result<(), Refused> {
     } else if args.keep_keys {
         say(&"no import is unfinished; the cluster keeps its keys");
     } else {
-        say(
-            &"no import is unfinished; the keys of any that was are deleted, and requests are served",
-        );
+        say(&ABANDONED);
     }
     Ok(())
 }

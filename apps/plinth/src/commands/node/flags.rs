@@ -112,6 +112,9 @@ fn arrange(flag: Arg) -> Arg {
 #[command(
     mut_arg("node", |flag| flag.required(false).required_unless_present("join")),
     mut_arg("cluster_file", |flag| flag.required(false).required_unless_present("join")),
+    mut_arg("data_dir", |flag| flag.help("Directory for all of this node's data")),
+    override_usage = "plinth node --join <HOSTS> --data-dir <DIR> [OPTIONS]\n       \
+        plinth node --cluster-file <FILE> --node <NODE> --data-dir <DIR> [OPTIONS]",
     mut_args = arrange
 )]
 pub struct NodeArgs {
