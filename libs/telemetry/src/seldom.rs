@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::callsite::Identifier;
-use tracing::{Event, Metadata};
+use tracing::{Event, Level, Metadata};
 use tracing_subscriber::layer::{Context, Filter};
 
 /// So many of one event are written in each period.
@@ -52,8 +52,13 @@ impl<S> Filter<S> for Seldom {
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        !self.is_limited(metadata.target())
-            || self.lets_through(metadata.callsite(), Instant::now())
+        if !self.is_limited(metadata.target()) {
+            return true;
+        }
+
+        // openraft dumps its internal state at the level INFO.
+        let is_dump = metadata.target().starts_with("openraft") && *metadata.level() > Level::WARN;
+        !is_dump && self.lets_through(metadata.callsite(), Instant::now())
     }
 }
 
@@ -88,11 +93,13 @@ mod tests {
             tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
                 for _ in 0..10 {
                     tracing::warn!(target: "openraft::replication", "it does not answer");
+                    tracing::info!(target: "openraft::engine", "its state");
                     tracing::warn!(target: "plinth_audit", "a change");
                 }
             });
             let text = String::from_utf8(lines.0.lock().clone()).unwrap();
             assert_eq!(text.matches("it does not answer").count(), of_a_library, "{directives}");
+            assert_eq!(text.contains("its state"), directives.contains("openraft"));
             assert_eq!(text.matches("a change").count(), 10);
         }
     }

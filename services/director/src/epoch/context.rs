@@ -215,6 +215,9 @@ impl EpochContext {
         self.meters.phase(phase, took, fatal.is_none());
         match fatal {
             None => tracing::info!(epoch, %phase, took_ms, "recovery phase is over"),
+            Some(fatal) if fatal.is_planned && fatal.suspects.is_empty() => {
+                tracing::info!(epoch, %phase, took_ms, reason = fatal.reason, "recovery phase ends with its epoch");
+            }
             Some(fatal) => {
                 tracing::warn!(epoch, %phase, took_ms, reason = fatal.reason, "recovery phase has failed");
             }
