@@ -110,10 +110,12 @@ impl Users {
         &self,
         config: &KnownConfig,
         token: &[u8],
+        arrived: Instant,
         now: u64,
     ) -> Result<Option<KnownUser>, Failure> {
-        // After this refusal, the server waits until the configuration is fresh, and asks again.
-        let fresh = || config.topology().filter(|_| config.is_fresh_at(Instant::now()));
+        // After this refusal, the server waits until the configuration is fresh, and asks again. The request's arrival
+        // counts, because on a busy machine the freshness can lapse again before the request has its turn.
+        let fresh = || config.topology().filter(|_| config.is_fresh_at(arrived));
 
         if token.starts_with(TOKEN_PREFIX.as_bytes()) {
             let topology = fresh().ok_or_else(unknown)?;

@@ -113,8 +113,8 @@ impl Gatekeeper {
         context.know_users({
             let (users, known, database) = (Arc::clone(&users), known.clone(), database.clone());
             let has_no_secrets = context.secrets().is_empty();
-            move |token| {
-                let user = || users.find(&known, token, database.unix_ms());
+            move |token, arrived| {
+                let user = || users.find(&known, token, arrived, database.unix_ms());
                 if !has_no_secrets {
                     return user();
                 }

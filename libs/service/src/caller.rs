@@ -9,6 +9,7 @@ use plinth_api::users::redaction::Redact;
 use plinth_api::{ErrorCode, HEADER_FROM, HEADER_SECRET};
 use plinth_system_config::{Rights, TokenHash, User};
 use plinth_types::UserName;
+use tokio::time::Instant;
 
 use crate::{Failure, Secrets};
 
@@ -87,8 +88,9 @@ impl std::fmt::Debug for BearerToken {
 pub(crate) type RefreshKeys = Box<dyn Fn(&[u8]) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
 /// Finds the user of a token: none where nobody has it. A service without any secret takes such a token for the
-/// administrator's, unless this fails.
-pub(crate) type FindUser = Box<dyn Fn(&[u8]) -> Result<Option<KnownUser>, Failure> + Send + Sync>;
+/// administrator's, unless this fails. The second argument is the time at which the request arrived.
+pub(crate) type FindUser =
+    Box<dyn Fn(&[u8], Instant) -> Result<Option<KnownUser>, Failure> + Send + Sync>;
 
 /// Who may read the cluster's state: status, configuration, layout, recoveries, nodes, processes.
 /// The administrator and services always may.
@@ -177,6 +179,7 @@ pub(crate) type Identity = (Caller, Option<KnownUser>);
 /// Tells who calls. A wrong proof is refused, never taken for no proof.
 pub(crate) fn identify(
     headers: &HeaderMap,
+    arrived: Instant,
     secrets: &Secrets,
     find: Option<&FindUser>,
 ) -> Result<Identity, Failure> {
@@ -191,7 +194,7 @@ pub(crate) fn identify(
         };
     }
     if let Some(offered) = headers.get(header::AUTHORIZATION) {
-        return identify_token(bearer(offered.as_bytes()), secrets, find);
+        return identify_token(bearer(offered.as_bytes()), arrived, secrets, find);
     }
     if secrets.cluster.is_none() && headers.contains_key(HEADER_FROM) {
         return known(Caller::Service);
@@ -202,6 +205,7 @@ pub(crate) fn identify(
 /// Identifies the sender of an `Authorization` header. `token` is absent if the header is malformed.
 pub(crate) fn identify_token(
     token: Option<&[u8]>,
+    arrived: Instant,
     secrets: &Secrets,
     find: Option<&FindUser>,
 ) -> Result<Identity, Failure> {
@@ -209,7 +213,8 @@ pub(crate) fn identify_token(
         (Some(token), Secrets { administrator: Some(secret), .. }) if secret.matches(token) => {
             Ok((Caller::Administrator, None))
         }
-        _ => match find.zip(token).map(|(find, token)| find(token)).transpose()?.flatten() {
+        _ => match find.zip(token).map(|(find, token)| find(token, arrived)).transpose()?.flatten()
+        {
             Some(user) if user.user.administers() => Ok((Caller::Administrator, Some(user))),
             Some(user) => Ok((Caller::User, Some(user))),
             None if token.is_some() && secrets.is_empty() => Ok((Caller::Administrator, None)),

@@ -360,11 +360,11 @@ impl Context {
         &self.0.secrets
     }
 
-    /// Takes users' tokens as well: `find` tells whose one is. It must not keep this context alive. Only the first one
-    /// counts.
+    /// Takes users' tokens as well: `find` gets a token and the time at which its request arrived, and returns the user.
+    /// It must not keep this context alive. Only the first one counts.
     pub fn know_users(
         &self,
-        find: impl Fn(&[u8]) -> Result<Option<KnownUser>, Failure> + Send + Sync + 'static,
+        find: impl Fn(&[u8], Instant) -> Result<Option<KnownUser>, Failure> + Send + Sync + 'static,
     ) {
         let _ = self.0.find_user.set(Box::new(find));
     }

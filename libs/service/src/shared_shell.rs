@@ -9,6 +9,7 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use plinth_telemetry::Sampling;
+use tokio::time::Instant;
 use tracing::Span;
 
 use crate::audit::Asked;
@@ -33,7 +34,9 @@ impl SharedShell {
     /// `unauthenticated` for an invalid token, `not_ready` while the users are unknown.
     pub async fn identify(&self, token: &[u8]) -> Result<(Caller, Option<KnownUser>), Failure> {
         let context = &self.shell.context;
-        let identify = || identify_token(Some(token), context.secrets(), context.find_user());
+        let arrived = Instant::now();
+        let identify =
+            || identify_token(Some(token), arrived, context.secrets(), context.find_user());
         let identity = identify();
         if identity.is_err()
             && let Some(refreshed) = context.refresh_keys_for(token)

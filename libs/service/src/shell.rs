@@ -175,12 +175,12 @@ impl Shell {
             _ => Sampling::Never,
         };
         let asked = Asked::new(&request, from, operation.map(|operation| operation.access));
-        let mut identity = admit(context, request.headers());
+        let mut identity = admit(context, request.headers(), started);
         if identity.is_err()
             && let Some(refreshed) = context.refresh_keys(request.headers())
         {
             refreshed.await;
-            identity = admit(context, request.headers());
+            identity = admit(context, request.headers(), started);
         }
         let (caller, user) = identity.as_ref().ok().cloned().unzip();
         let is_forwarded = caller.is_some_and(|caller| self.is_forwarded_change(&request, caller));
@@ -320,7 +320,7 @@ impl Shell {
 }
 
 /// Refuses what is meant for another cluster or process, then tells who calls.
-fn admit(context: &Context, headers: &HeaderMap) -> Result<Identity, Failure> {
+fn admit(context: &Context, headers: &HeaderMap, arrived: Instant) -> Result<Identity, Failure> {
     if let Some(meant) = header::<ClusterId>(headers, HEADER_CLUSTER)?
         && let Some(own) = context.cluster()
         && meant != own
@@ -341,7 +341,7 @@ fn admit(context: &Context, headers: &HeaderMap) -> Result<Identity, Failure> {
         )
         .with("incarnation", own));
     }
-    identify(headers, context.secrets(), context.find_user())
+    identify(headers, arrived, context.secrets(), context.find_user())
 }
 
 fn header<T: std::str::FromStr>(

@@ -48,6 +48,7 @@ async fn answer(url: &str, operation: &Operation, caller: &Caller) -> String {
         status @ (401 | 403) => status.to_string(),
         // For the node of another cluster.
         409 if caller.0 == "another cluster" => "409".to_owned(),
+        status if caller.0 == "wrong token" => status.to_string(),
         _ => "let in".to_owned(),
     }
 }
