@@ -149,7 +149,11 @@ def check_failures(prometheus: Prometheus, cluster: Cluster) -> None:
 
     unavailable = exactly(f"plinth_cluster_available{{{node}}}", 0)
     with frozen(lambda: [it["os_pid"] for it in processes if it not in own]):
-        wait_until_none(lambda: out_of_bounds(prometheus, unavailable, exactly(panel("Services down"), 2)))
+        response = request(HTTP_PORT, "PUT", "/v1/keys/outage", "1", {"Idempotency-Key": "outage"}, timeout=60)
+        require(b"commit_unknown_result" in response.body, f"a write in an outage got {response}")
+
+        unknown = exactly(f"plinth_http_unknown_commits_total{{{node}}}", 1)
+        wait_until_none(lambda: out_of_bounds(prometheus, unavailable, unknown, exactly(panel("Services down"), 2)))
 
 
 def run(cluster: Cluster, prometheus: Prometheus) -> None:
@@ -171,13 +175,14 @@ def run(cluster: Cluster, prometheus: Prometheus) -> None:
             wait_until_none(lambda: empty_panels(prometheus))
             wait_until_none(lambda: wrong_figures(per_service, cluster))
             wait_until_none(lambda: empty_panels(per_service))
-            wait_until_none(lambda: broken_alerts(prometheus))
 
     check_long_polls(prometheus)
     released = [panel("Watches"), panel("Leases"), 'plinth_gateway_connections{api="etcd"}']
     wait_until_none(lambda: out_of_bounds(prometheus, *(exactly(it, 0) for it in released)))
 
+    # Some of the alerts' counters begin with the first failure.
     check_failures(prometheus, cluster)
+    wait_until_none(lambda: broken_alerts(prometheus))
 
 
 def main() -> None:
