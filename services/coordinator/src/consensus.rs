@@ -191,13 +191,15 @@ impl Consensus {
         let log = LogStore::new(store).behind(machine.saved());
         let log = log.with_faults_of(self.env.context.runtime());
         let raft = Raft::new(raft_id, config, network.clone(), log, machine);
-        let raft = self
-            .env
-            .context
-            .scope()
-            .enter(with_random(self.env.context.runtime().random(), raft))
-            .await
-            .map_err(|error| format!("Raft does not start: {error}"))?;
+        let raft = with_random(self.env.context.runtime().random(), raft);
+
+        // openraft keeps the current span open for as long as it runs, so the step that starts it
+        // would never reach its trace. A new task has no current span.
+        let scope = self.env.context.scope();
+        let Ok(Some(started)) = scope.spawn("start Raft", raft).await else {
+            return Err("the coordinator is stopping".to_owned());
+        };
+        let raft = started.map_err(|error| format!("Raft does not start: {error}"))?;
 
         // Publish the group before its tasks start, since they exit if it is not the active one.
         let founding = founding.cloned().map(Arc::new);
@@ -220,7 +222,6 @@ impl Consensus {
         };
         self.group.send_replace(Some(group.clone()));
 
-        let scope = self.env.context.scope();
         drop(scope.spawn("group", Arc::clone(self).publish_status(group.clone())));
         drop(scope.spawn("role", forward_role(group.raft.server_metrics(), role_sender)));
         let timer = ElectionTimer {
