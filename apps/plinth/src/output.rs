@@ -32,6 +32,9 @@ pub(crate) const USAGE: u8 = 2;
 
 /// Appended to a link to a trace, this makes Jaeger select the system transaction and collapse the other steps.
 pub(crate) const FIND_SYSTEM_TRANSACTION: &str = "?uiFind=system_transaction";
+/// The same for a start from storage. Jaeger scrolls to the first match, so selecting the founding
+/// too keeps the reads of the storages in view.
+pub(crate) const FIND_BOOTSTRAP_STEPS: &str = "?uiFind=found_group%20system_transaction";
 
 /// Prints a line to standard error. Unlike `eprintln!`, it does not panic if that is full or closed.
 macro_rules! note {

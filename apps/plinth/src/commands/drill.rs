@@ -29,7 +29,7 @@ use crate::connection::local;
 use crate::connection::request::{Refused, Sent, exchange, failed};
 use crate::files::data_dir;
 use crate::flags::AskArgs;
-use crate::output::{self, FIND_SYSTEM_TRANSACTION, say};
+use crate::output::{self, FIND_BOOTSTRAP_STEPS, say};
 use crate::signals;
 
 /// How long the cluster may take to recover.
@@ -364,7 +364,7 @@ fn report(
     if let Some(Restoration { source, trace }) = restored {
         say(&format_args!("the coordinators restored the configuration; source: {source}"));
         if let Some(trace) = trace {
-            say(&format_args!("trace: {trace}{FIND_SYSTEM_TRANSACTION}"));
+            say(&format_args!("trace: {trace}{FIND_BOOTSTRAP_STEPS}"));
         }
     }
     if let Some(transaction) = transaction {

@@ -338,6 +338,7 @@ impl Rounds<'_> {
 }
 
 /// Explains to the reader of a trace why a group is founded, and with which configuration.
+/// The origin comes first, because the Jaeger UI shows only the beginning of a tag until it is clicked.
 fn describe_origin(founding: &Founding) -> String {
     let Some(recorded) = &founding.recorded else { return "cold start".to_owned() };
     let origin = match &founding.storage {
@@ -345,7 +346,7 @@ fn describe_origin(founding: &Founding) -> String {
         None => founding.source.clone(),
     };
     format!(
-        "the coordinators' group is lost; the newest configuration, number {} of epoch {}, came from {origin}",
+        "the newest configuration came from {origin} (number {} of epoch {}); the coordinators' group is lost",
         recorded.config.config_version.0, recorded.config.epoch
     )
 }
