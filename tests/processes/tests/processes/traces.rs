@@ -414,6 +414,14 @@ fn a_failing_directors_trace_names_the_step() -> Outcome {
     })?;
     let resolver = cluster.serving_in("resolver", failing)?;
     cluster.kill(resolver.pid.os_pid)?;
+    eventually("the end of the failed recovery", || receiver.recovery(failing))?;
+
+    // The next attempt has the same trace, which is whole only once that attempt has ended.
+    for storage in frozen {
+        signal(storage.os_pid, Signal::CONT)?;
+    }
+    cluster.ready_above(failing)?;
+
     eventually("the trace of the failed recovery", || {
         let (root, trace) = receiver.recovery(failing)?;
         is_whole(&trace, &root, Some(&resolver.pid.address))?;
@@ -430,10 +438,7 @@ fn a_failing_directors_trace_names_the_step() -> Outcome {
         ensure!(why.contains("system_transaction") && why.contains(&who), "{why}");
         Ok(())
     })?;
-    for storage in frozen {
-        signal(storage.os_pid, Signal::CONT)?;
-    }
-    cluster.ready_above(failing)?;
+
     let kept = cluster.get(cluster.gateway()?, "kept")?;
     ensure!(kept.as_deref() == Some("through a failed recovery"), "{kept:?}");
     cluster.stop()
