@@ -189,8 +189,17 @@ impl Trial {
 
     /// Returns the recoveries since the trial began, oldest first.
     pub(crate) fn recoveries(&mut self) -> Vec<Recovery> {
-        self.testbed.leadership(&self.entry);
-        let all = self.testbed.as_user(&self.entry, async |gateway| gateway.ask(&RECOVERIES).await);
+        let ask = |trial: &mut Trial| {
+            trial.testbed.as_user(&trial.entry, async |gateway| gateway.ask(&RECOVERIES).await)
+        };
+        let term = self.testbed.leadership(&self.entry).term;
+        let mut all = ask(self);
+
+        // A leader beside the director hands over once a node is readmitted. Nobody leads meanwhile.
+        if all.is_err() && self.testbed.leadership(&self.entry).term > term {
+            all = ask(self);
+        }
+
         let all = all.expect("the recoveries").recoveries;
         all.into_iter().rev().filter(|recovery| recovery.epoch > self.first_epoch).collect()
     }
