@@ -1,7 +1,7 @@
 //! Copies etcd's leases. Grants change no revision, so the job polls the list.
 //!
 //! Each lease is stored with its full TTL. The lease clock stands still until the switch, so none
-//! expires here, and renewals need no copying: every TTL begins anew, as after an election in etcd.
+//! expires here, and renewals need no copying: every TTL restarts, as after an election in etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 

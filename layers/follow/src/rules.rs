@@ -55,7 +55,7 @@ pub(crate) const fn advance(stage: Stage, event: Event) -> Option<Stage> {
     }
 }
 
-/// What a forwarded call has done in etcd.
+/// The effect of a forwarded call in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     /// It has changed keys, at this revision.
@@ -70,7 +70,7 @@ pub enum Outcome {
     Fenced,
 }
 
-/// What a gateway does with etcd's response.
+/// A gateway's decision about etcd's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Pass it to the client.

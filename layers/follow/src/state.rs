@@ -17,7 +17,7 @@ use crate::translate::version;
 
 /// A measurement of the lag that is older than this shows a job that has stopped, in milliseconds.
 const FRESH_MS: u64 = 4_000;
-/// How long a request for an alarm may be under way, in milliseconds. TCP gives up much sooner.
+/// The longest time that a request for an alarm may be in flight, in milliseconds. TCP gives up much sooner.
 const LATE_REQUEST_MS: u64 = 3_600_000;
 /// The most keys that the status names for direct writes.
 const NAMED_KEYS: usize = 5;
@@ -171,7 +171,7 @@ pub(crate) struct FollowJob {
     pub(crate) account_obstacle: Option<String>,
     /// The downloads of etcd's users that have failed in a row.
     pub(crate) failed_downloads: u32,
-    /// The last result of the check for direct renewals. Only a dry run uses it: a switch measures anew.
+    /// The last result of the check for direct renewals. Only a dry run uses it: a switch measures again.
     pub(crate) renewal_obstacle: Option<String>,
     pub(crate) warnings: Vec<String>,
     /// The last measurement of the lag, and its Unix time, in milliseconds.

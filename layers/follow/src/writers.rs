@@ -16,7 +16,7 @@ pub(crate) const REPORT_TIME: Duration = Duration::from_secs(2);
 /// How long the claim on a contender's key lasts.
 const CONTENDER_TIME: Duration = Duration::from_secs(30);
 
-/// What one gateway has forwarded since its last report.
+/// The calls that one gateway has forwarded since its last report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) revisions: Vec<i64>,

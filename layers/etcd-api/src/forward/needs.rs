@@ -26,7 +26,7 @@ use crate::kv::txn::with_only;
 use crate::kv::validate::{Footprint, check_size, etcd_may_write};
 use crate::lock::queue::{Queue, revision_of};
 
-/// What a request needs and does.
+/// The grants that a request requires, and its effects.
 pub(super) struct Needs {
     keys: Vec<(Permission, KeyRange)>,
     /// The caller needs the permission on every key of each lease.

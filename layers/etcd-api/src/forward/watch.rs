@@ -279,7 +279,7 @@ impl Relay {
         Ok(response)
     }
 
-    /// Ends the stream if the caller has lost a right. Its client resumes, and each watch is judged anew.
+    /// Ends the stream if the caller has lost a right. Its client resumes, and each watch is checked again.
     async fn check_rights(&mut self) -> Result<(), Error> {
         self.next_check = Instant::now() + CHECK_INTERVAL;
         if self.watches.open.is_empty() {

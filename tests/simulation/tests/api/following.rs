@@ -23,7 +23,7 @@ const SWITCH: &str = r#"POST /v1/follow/switch {"force":true}"#;
 const OLD_KEYS: usize = 100;
 const LEASE: i64 = 9;
 
-/// What happens while etcd is being fenced.
+/// The failure that occurs while etcd is being fenced.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     None,
